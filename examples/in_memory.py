@@ -13,13 +13,13 @@ from collections.abc import Iterator
 import numpy as np
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.server import effects
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as updates
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 LAYOUT = Layout((TensorSpec("x", (20,), "float32"),))
 NO_BUFFERS = np.empty(0, np.float32)

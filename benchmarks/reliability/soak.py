@@ -40,11 +40,11 @@ from benchmarks import _bench
 from benchmarks.reliability._soak_echo import Echo
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_core.errors import LoscarError
-from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 MAX_MEMORY_GROWTH = 0.05
 MAX_LATENCY_CHANGE = 0.20

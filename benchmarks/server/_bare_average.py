@@ -20,7 +20,7 @@ import uvloop
 
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import require_finite
-from loscar_core.protocol.replica import Floats, as_bytes
+from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_lab.loadtest.echo_baseline import serve_streams
 from loscar_proto.system.memory import tune_malloc_for_training
 

@@ -28,10 +28,10 @@ import psutil
 import uvloop
 
 from benchmarks import _bench
-from loscar_core.protocol.layout import Layout, Shard, TensorSpec
+from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.anchor import Anchor
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.runner import NO_BUFFERS, LoadTest, SyntheticWorker
 

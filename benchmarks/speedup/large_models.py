@@ -42,7 +42,7 @@ from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode
 from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_lab.report import plots
 from loscar_netem.link_spec import LinkSpec, parse_links

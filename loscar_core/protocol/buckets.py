@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.units import ceil_div
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from loscar_core.data.ranges import DataAssignment
+from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.replica import Floats, GlobalModelReplica
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
+from loscar_core.protocol.model_layout import Layout
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import Payload
 from loscar_core.compression.lossless import pack, unpack
-from loscar_core.data.ranges import DataAssignment
+from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
 from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.inclusion import InclusionEntry
-from loscar_core.protocol.layout import Layout, Shard
-from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.inclusion_table import InclusionEntry
+from loscar_core.protocol.model_layout import Layout, Shard
+from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
+from loscar_core.protocol.term_history import Position, TermHistory
 
 
 class LeaveReason(StrEnum):

@@ -20,9 +20,9 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.memory_policy import MemoryPolicy
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import (
     Indexer,
     Indices,

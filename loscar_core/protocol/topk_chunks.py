@@ -17,8 +17,8 @@ from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode_vi
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.replica import Floats
 from loscar_core.selection.selectors import Indices
 
 

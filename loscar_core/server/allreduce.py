@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 from loscar_core.errors import LoscarError, MalformedMessageError, NonFiniteError, RejectedError
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
 from loscar_core.protocol.messages import RECONNECT_REASONS
-from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import Member
-from loscar_core.server.membership.table import Departure
+from loscar_core.server.membership.member_table import Departure
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import AllReduceStatus
 
 MAX_MISSED_CALLS = 2

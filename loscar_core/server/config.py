@@ -9,10 +9,10 @@ from typing import Protocol
 
 from loscar_core.errors import ConfigError
 from loscar_core.options import check_bounds, option
-from loscar_core.protocol.history import Position, parse_position
-from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_layout import Layout
+from loscar_core.protocol.term_history import Position, parse_position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
 def _parse_divergence_factor(text: str) -> float:

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from loscar_core.errors import LoscarError
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Goodbye, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.protocol.term_history import Position
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.membership.member import CallerIdentity
-from loscar_core.server.membership.table import Departure
+from loscar_core.server.membership.member_table import Departure
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,9 +19,9 @@ from loscar_core.options import iter_options
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, estimate_remaining_s
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 
 T = TypeVar("T")
 QUARANTINED = "quarantined"

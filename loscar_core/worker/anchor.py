@@ -11,11 +11,7 @@ import numpy as np
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ReplicaDivergedError
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.inclusion import InclusionTable
-from loscar_core.protocol.messages import Commit
-from loscar_core.protocol.replica import (
+from loscar_core.protocol.global_model_replica import (
     Floats,
     GlobalModelReplica,
     as_bytes,
@@ -23,10 +19,14 @@ from loscar_core.protocol.replica import (
     slice_indexer,
     state_checksum,
 )
+from loscar_core.protocol.inclusion_table import InclusionTable
+from loscar_core.protocol.messages import Commit
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
 from loscar_core.worker.catch_up import IncomingSnapshot
+from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
-from loscar_core.worker.round import WorkerRound
 
 CHECKSUM_BLOCK_SIZE = 1 << 20
 """Number of values that are copied at a time to compute the checksum of the previous state."""

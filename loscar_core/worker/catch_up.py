@@ -11,15 +11,21 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import require_finite
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.inclusion import InclusionTable
-from loscar_core.protocol.memory_policy import MemoryPolicy
+from loscar_core.protocol.global_model_replica import (
+    Floats,
+    GlobalModelReplica,
+    as_bytes,
+    selection_offsets_within,
+    slice_indexer,
+)
+from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import CatchUp, Commit, PartialSnapshot, SnapshotChunk, SnapshotKind
-from loscar_core.protocol.replica import Floats, GlobalModelReplica, as_bytes, selection_offsets_within, slice_indexer
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, missed_coordinates
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
-from loscar_core.worker.round import WorkerRound
+from loscar_core.worker.current_round import WorkerRound
 
 
 @dataclass(slots=True)

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.identity import INCARNATION_ID_BYTES
-from loscar_core.protocol.layout import require_same_layout
+from loscar_core.protocol.model_layout import require_same_layout
+from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
 from loscar_core.worker.contribution_log import ContributionLog
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,17 +5,17 @@ from __future__ import annotations
 import numpy as np
 
 from loscar_core.errors import NonFiniteError
-from loscar_core.protocol.buffers import diff_buffers
-from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_buffers import diff_buffers
+from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import indexer_size
 from loscar_core.units import ceil_div
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionRecord
+from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import BFloat16Bits
-from loscar_core.worker.low_precision import LowPrecisionRounder
-from loscar_core.worker.round import WorkerRound
+from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.unsent_steps import UnsentSteps
 
 

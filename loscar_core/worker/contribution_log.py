@@ -19,11 +19,11 @@ import numpy as np
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import decode_into, value_count
 from loscar_core.protocol.buckets import Bucket
-from loscar_core.protocol.history import TERM_CONFIRMATION_S, TermHistory
-from loscar_core.protocol.inclusion import InclusionEntry
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
-from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.term_history import TERM_CONFIRMATION_S, TermHistory
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
 
 

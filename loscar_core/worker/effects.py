@@ -10,9 +10,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.data.ranges import DataAssignment
+from loscar_core.data.sample_ranges import DataAssignment
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
-from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
 from loscar_core.worker.contribution_log import ContributionRecord

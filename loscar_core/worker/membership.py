@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.identity import make_incarnation_id
-from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import Ready, WorkerMessage
+from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.worker_identity import make_incarnation_id
 
 
 @dataclass(frozen=True, slots=True)

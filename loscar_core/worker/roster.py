@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.inclusion import MAX_SLOTS
+from loscar_core.protocol.inclusion_table import MAX_SLOTS
 from loscar_core.protocol.messages import RosterChange
+from loscar_core.protocol.worker_identity import worker_id_of
 
 
 class Roster(tuple[bytes | None, ...]):

@@ -26,7 +26,7 @@ from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_server.config import StreamLimits
-from loscar_server.rejections import RejectionTable
+from loscar_server.rejected_calls import RejectionTable
 from loscar_server.sockets import PeerAddress, close_connection, list_connections, normalize_peer
 
 log = logging.getLogger("loscar.server")

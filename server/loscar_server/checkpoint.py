@@ -29,7 +29,7 @@ from safetensors import SafetensorError, safe_open
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.replica import Floats, as_bytes
+from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
 from loscar_proto.formats.model_file import encode_safetensors_header
 from loscar_proto.system.atomic_files import open_atomic, write_json

@@ -8,14 +8,14 @@ import logging
 import math
 import time
 
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_server.checkpoint import CheckpointStore
-from loscar_server.state_copy import copy_state
+from loscar_server.nonblocking_model_copy import copy_state
 
 log = logging.getLogger("loscar.server")
 

@@ -34,7 +34,7 @@ import msgspec
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.inclusion import decode_bitmap
+from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx

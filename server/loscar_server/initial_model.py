@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.compression.integers import FLOATS_PER_INTEGER_DTYPE, split_integers_into_floats
+from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, split_integers_into_floats
 from loscar_core.errors import ConfigError, LoscarError, ModelMismatchError
-from loscar_core.protocol.layout import Layout, TensorSpec, require_same_layout, tensor_offsets, unsharded_tensor
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_layout import Layout, TensorSpec, require_same_layout, tensor_offsets, unsharded_tensor
 from loscar_server.checkpoint import read_checkpoint
 
 _NUMPY_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {

@@ -22,13 +22,13 @@ from prometheus_client.registry import Collector
 
 from loscar_core import errors
 from loscar_core.protocol.config import PROTOCOL_VERSION
-from loscar_core.protocol.inclusion import decode_bitmap
+from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, is_fraction, numeric_fields
 from loscar_server.service import ParameterService
 

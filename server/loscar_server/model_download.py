@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Callable
 
 from loscar_core.errors import ModelUnavailableError
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
+from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_to_pb, position_to_pb
 from loscar_server.admission import AdmissionInterceptor, Context
-from loscar_server.state_copy import CopyAllocator, copy_state
+from loscar_server.nonblocking_model_copy import CopyAllocator, copy_state
 
 MODEL_CHUNK_VALUES = 1 << 18
 

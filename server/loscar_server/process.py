@@ -22,10 +22,10 @@ from loscar_core.errors import (
     ServerLostError,
 )
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.history import Position
+from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import config_to_dict
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.address import check_port_free, format_address, parse_address

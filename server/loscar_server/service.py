@@ -21,8 +21,8 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.server import effects as fx
 from loscar_core.server.allreduce import AllReducer
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_to_pb, sanitize_text
@@ -33,13 +33,13 @@ from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox
 from loscar_server.admission import AdmissionInterceptor, Context, slow_reader_error
-from loscar_server.clock import UptimeClock
 from loscar_server.config import StreamLimits
-from loscar_server.final_save import FinalCheckpointGate
+from loscar_server.final_checkpoint import FinalCheckpointGate
 from loscar_server.model_download import ModelDownloads
-from loscar_server.rejections import RejectionTable
-from loscar_server.state_copy import CopyAllocator, copy_state
-from loscar_server.streams import StreamTable, WorkerStream
+from loscar_server.nonblocking_model_copy import CopyAllocator, copy_state
+from loscar_server.rejected_calls import RejectionTable
+from loscar_server.uptime_clock import UptimeClock
+from loscar_server.worker_streams import StreamTable, WorkerStream
 
 log = logging.getLogger("loscar.server")
 

@@ -14,11 +14,11 @@ from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.identity import make_incarnation_id
-from loscar_core.protocol.layout import Shard
+from loscar_core.protocol.global_model_replica import GlobalModelReplica, state_checksum
 from loscar_core.protocol.messages import RECONNECT_REASONS
-from loscar_core.protocol.replica import GlobalModelReplica, state_checksum
+from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
 

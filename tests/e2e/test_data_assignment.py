@@ -15,7 +15,7 @@ import pytest
 from doc_pages import ROOT
 from processes import Process, Processes, status_of, wait_until
 
-from loscar_core.data.ranges import sample_indices, subtract_ranges
+from loscar_core.data.sample_ranges import sample_indices, subtract_ranges
 from loscar_server.checkpoint import read_checkpoint
 
 pytestmark = pytest.mark.timeout(900)

@@ -24,7 +24,7 @@ from loscar.tasks.tiny_imagenet import _load_pixels
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.tls.certificates import create_identity
 from loscar_core.errors import LoscarError, ResourceError
-from loscar_core.protocol.layout import Layout, TensorSpec
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.server.status import RunStatus
 from loscar_lab.report import plots
 from loscar_proto.formats.model_file import save_model

@@ -26,7 +26,7 @@ from loscar_cli.run_dir.reader import RUN_DIR_HINT
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
-from loscar_core.worker import machine as worker_engine
+from loscar_core.worker import state_machine as worker_engine
 
 UNUSED_ADDRESS = "127.0.0.1:1"
 """An address without a server. The commands should fail before they connect to it."""

@@ -19,7 +19,7 @@ from processes import Process, Processes, status_of, wait_until
 from torch import Tensor, nn
 
 import loscar
-from loscar._sync import mailbox
+from loscar._sync import thread_mailbox
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
@@ -216,7 +216,7 @@ def upload_without_synchronization(values: Tensor, device: torch.device) -> Tens
     [
         (LossMeter, "add", read_loss, r"a step has waited aten::_local_scalar_dense in .*participant\.step"),
         (HostCopy, "add", copy_without_an_event, "are not finite"),
-        (mailbox, "copy_to_device", upload_without_synchronization, "unsynchronized streams: "),
+        (thread_mailbox, "copy_to_device", upload_without_synchronization, "unsynchronized streams: "),
     ],
     ids=["loss", "copy", "values"],
 )

@@ -11,7 +11,7 @@ from chaos_run.audit import Audit, Ending, Evidence, audit
 from cluster import Cluster
 from sim_worker import SimWorker
 
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
 @dataclass

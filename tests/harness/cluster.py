@@ -26,13 +26,13 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LoscarError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.identity import make_incarnation_id
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_server.event_log import effect_to_event
 
 RUN = b"r" * 16

@@ -16,9 +16,9 @@ from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.round_plan import RoundKind, ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 
 
 @dataclass

@@ -22,15 +22,15 @@ from chaos_run import accounting
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside
 
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.inclusion import InclusionEntry, decode_bitmap
-from loscar_core.protocol.replica import Floats, GlobalModelReplica
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
+from loscar_core.protocol.inclusion_table import InclusionEntry, decode_bitmap
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.contribution_log import ContributionRecord
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 Key = tuple[Position, int, frozenset[tuple[bytes, InclusionEntry]]]
 

@@ -17,16 +17,16 @@ from cluster import Cluster, SimWorker
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import RejectedError, RoundMismatchError, SupersededError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Commit, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.round_plan import ends_with_async_round
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.anchor import AnchorStatus
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 @dataclass

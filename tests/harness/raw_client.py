@@ -17,7 +17,6 @@ import grpc
 import numpy as np
 from processes import DEADLINE_S
 
-from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import (
     AggregateChunk,
     Commit,
@@ -27,8 +26,9 @@ from loscar_core.protocol.messages import (
     ServerMessage,
     WorkerMessage,
 )
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, SendMessage, WorkerEffect
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
 from loscar_proto.rpc.channel import TRAIN_METHOD
 

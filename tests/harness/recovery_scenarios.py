@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from scripted_server import Desk, incarnation
 
+from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     SnapshotChunk,
@@ -15,7 +16,6 @@ from loscar_core.protocol.messages import (
     SnapshotKind,
     SnapshotRequest,
 )
-from loscar_core.protocol.replica import state_checksum
 
 
 def replica_report(server: Desk) -> dict[str, Any]:

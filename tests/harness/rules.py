@@ -7,34 +7,34 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from loscar._sync.mailbox import PreparedUpdate
 from random_schedules import DEFAULTS, Chaos
 from unstable_links import DEATHS, Links
 
 from loscar._sync.communicator import PendingUpdateCompactor
-from loscar._sync.mailbox import PreparedUpdate
-from loscar_core.protocol.history import TermHistory
-from loscar_core.protocol.inclusion import InclusionEntry
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import AggregateChunk, Commit, Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.protocol.term_history import TermHistory
 from loscar_core.selection.selectors import as_indices
 from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
+from loscar_core.server.membership import member_table as server_members
 from loscar_core.server.membership import quorum as server_attendance
-from loscar_core.server.membership import table as server_members
-from loscar_core.server.membership.disconnected import DisconnectedWorkers
+from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member
+from loscar_core.server.membership.member_table import NameRegistry
 from loscar_core.server.membership.quorum import Quorum
-from loscar_core.server.membership.table import NameRegistry
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases import recovery as server_search
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.phases.training import Training
-from loscar_core.server.recovery.election import RecoverySource, ReplicaReport
+from loscar_core.server.recovery.source_selection import RecoverySource, ReplicaReport
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.worker import reconcile
+from loscar_core.worker import reconcile_contributions
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, RoundOpened, WorkerEffect
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
 
 KILLS = Chaos(cut=0.004, kill=0.0012, kills=6)
@@ -244,7 +244,7 @@ def only_the_server_knows(patch: pytest.MonkeyPatch) -> Links:
 
 def the_remainder_is_gone(patch: pytest.MonkeyPatch) -> Links:
     """Count straggler updates in a lost residual as included instead of returning them to their workers."""
-    patch.setattr(reconcile, "_uncovered_values", lambda *_: None)
+    patch.setattr(reconcile_contributions, "_uncovered_values", lambda *_: None)
     return Links(("a thin link", "the server dies"))
 
 

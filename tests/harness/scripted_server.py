@@ -10,8 +10,7 @@ import numpy as np
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import Layout, TensorSpec
+from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import (
     Contribution,
     Hello,
@@ -22,13 +21,14 @@ from loscar_core.protocol.messages import (
     SnapshotRequest,
     WorkerMessage,
 )
-from loscar_core.protocol.replica import state_checksum
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.model_layout import Layout, TensorSpec
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import Member
+from loscar_core.server.state_machine import ServerStateMachine
 
 RUN = b"r" * 16
 M = TypeVar("M")

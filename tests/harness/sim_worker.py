@@ -18,12 +18,12 @@ from loscar._sync.model_sync import ModelSync
 from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import LoscarError
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
-from loscar_core.protocol.replica import Floats
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import ContributionRecord
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 
 

@@ -8,9 +8,9 @@ import numpy as np
 from cluster import Cluster, SimWorker
 
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.replica import GlobalModelReplica
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState
 

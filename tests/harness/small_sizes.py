@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 
 SMALL = TransferSizes(
     max_bucket_size=3,

@@ -11,9 +11,9 @@ from slow_link import QUICK_S, Road
 
 from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.sizes import TransferSizes
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 
 
 class Weather(Road):

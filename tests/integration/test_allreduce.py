@@ -28,8 +28,8 @@ from loscar_core.errors import (
     SessionFailedError,
 )
 from loscar_core.protocol.allreduce import AllReduceChunk
-from loscar_core.protocol.identity import make_incarnation_id
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.protocol.worker_identity import make_incarnation_id
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 pytestmark = pytest.mark.timeout(120)
 NAMES = ("w0", "w1", "w2")

@@ -21,10 +21,10 @@ from loscar_core.errors import ConfigError
 from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.mixvr import MixVr, MixVrSchedule
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position
+from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.simulator.worker import SimulatedSync

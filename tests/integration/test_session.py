@@ -22,17 +22,17 @@ import numpy as np
 import pytest
 import torch
 from audited_workers import free_address
+from loscar._sync.background import JoinRequest
+from loscar._sync.participant import Participant
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from torch import Tensor, nn
 
 import loscar
-from loscar._sync import background
-from loscar._sync.background import JoinRequest
+from loscar._sync import connection_runner
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.event_loop import get_shared_loop
 from loscar._sync.model_sync import SyncScheduleOverrides
-from loscar._sync.participant import Participant
 from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.shards import ShardedClient
 from loscar._torch.flat_model import FlatModel
@@ -48,7 +48,7 @@ from loscar_core.errors import (
     SessionFailedError,
 )
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -93,7 +93,7 @@ def test_busy_event_loop_does_not_fail_state_dict_or_global_model(
     """With a large model on a slow machine, the event loop can be busy for a long time."""
     server, trainer = processes.server(*SERVER_FLAGS), Trainer()
     with join(server, trainer) as session:
-        monkeypatch.setattr(background, "CLOSE_TIMEOUT_S", 0.05)
+        monkeypatch.setattr(connection_runner, "CLOSE_TIMEOUT_S", 0.05)
         for call in (session.state_dict, lambda: session.global_model().__enter__()):
             session._properties.primary_runner._loop.call_soon_threadsafe(time.sleep, 0.3)
             call()

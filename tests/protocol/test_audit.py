@@ -18,11 +18,11 @@ from small_sizes import SMALL
 from unstable_links import CHANGES, DEATHS, Links, Weather
 
 from loscar_core.protocol.config import FinalRound
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.worker import reconcile
-from loscar_core.worker.round import WorkerRound
+from loscar_core.worker import reconcile_contributions
+from loscar_core.worker.current_round import WorkerRound
 
 UPDATE_THEN_COMMIT = [fx.AsyncUpdateApplied, fx.RoundCommitted]
 MINORITIES = Chaos(cut=0.004, kill=0.01, kills=6, barely=True, statistics=(0,), final=FinalRound.NONE)
@@ -133,7 +133,7 @@ def resend_included_progress(patch: pytest.MonkeyPatch) -> None:
 
 def skip_add_back(patch: pytest.MonkeyPatch) -> None:
     """Make a straggler ignore progress that was lost with the server's residual."""
-    patch.setattr(reconcile, "_add_back_not_carried", lambda *_: [])
+    patch.setattr(reconcile_contributions, "_add_back_not_carried", lambda *_: [])
 
 
 @pytest.mark.parametrize(

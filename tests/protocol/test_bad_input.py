@@ -25,11 +25,11 @@ from loscar_core.errors import (
     SelectionMismatchError,
     VersionMismatchError,
 )
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.messages import Commit, LeaveReason, Ready, SnapshotChunk, SnapshotKind
+from loscar_core.protocol.model_layout import Layout
+from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "version": ({"protocol_version": 99}, VersionMismatchError, "protocol 99"),

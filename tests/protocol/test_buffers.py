@@ -11,10 +11,10 @@ from scripted_server import Desk
 
 from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.buckets import make_buckets
-from loscar_core.protocol.buffers import average_buffers, diff_buffers
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.model_buffers import average_buffers, diff_buffers
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 
 SPECIAL_VALUES = np.array([np.inf, -np.inf, np.nan, -0.0, 3.4e38, 1e-45, 0.1], np.float32)

@@ -15,14 +15,14 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, Contribution, SnapshotChunk
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.replication import catch_up as server_feeds
 from loscar_core.worker.effects import CatchUpUpdate, RoundOpened, SendMessage
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 @pytest.mark.parametrize("full", [False, True])

@@ -15,17 +15,17 @@ from scripted_server import Desk, incarnation
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, RejectedError, RoundMismatchError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.inclusion import InclusionEntry
-from loscar_core.protocol.layout import Shard
+from loscar_core.protocol.global_model_replica import state_checksum
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import SnapshotKind, SnapshotRequest, Welcome
-from loscar_core.protocol.replica import state_checksum
+from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
+from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import SteppedDown
 from loscar_core.server.membership.terms import MAX_PLAUSIBLE_TERM_JUMP
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 
 
 def forged_report(position: Position, members: int) -> dict[str, Any]:

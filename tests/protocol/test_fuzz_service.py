@@ -27,8 +27,7 @@ from raw_client import HandWorker, Outcome, RawStream, engine_of
 
 from loscar_core.errors import LoscarError, all_errors
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import TermHistory
-from loscar_core.protocol.inclusion import encode_bitmap
+from loscar_core.protocol.inclusion_table import encode_bitmap
 from loscar_core.protocol.messages import (
     Contribution,
     Heartbeat,
@@ -42,6 +41,7 @@ from loscar_core.protocol.messages import (
     StopRun,
     WorkerMessage,
 )
+from loscar_core.protocol.term_history import TermHistory
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import decode_worker_message, encode_worker_message

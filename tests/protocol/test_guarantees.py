@@ -31,13 +31,13 @@ from loscar_core.errors import LoscarError
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol import round_plan as plans
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.straggler_table import StragglerTable
-from loscar_core.worker import machine
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker import state_machine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
@@ -199,7 +199,7 @@ def disable_recovery(patch: Patch) -> None:
 
 def disable_final_round(patch: Patch) -> None:
     """End the run without a dense final round."""
-    for module in (plans, machine):
+    for module in (plans, state_machine):
         patch.setattr(module, "FinalRound", SimpleNamespace(DENSE=None))
 
 

@@ -12,7 +12,7 @@ from fleets import LINK, STEP_S, THIN_LINK, Imitation, Run
 from benchmarks._fleet import Fleet
 from loscar_core.errors import DivergedError
 from loscar_core.protocol.config import Aggregation
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 

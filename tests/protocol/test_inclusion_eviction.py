@@ -11,9 +11,9 @@ from scripted_server import Desk
 from sim_worker import SimWorker
 
 from loscar_core.errors import ConfigError
-from loscar_core.protocol import inclusion as state_module
+from loscar_core.protocol import inclusion_table as state_module
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.protocol.inclusion import EVICTED_ENTRIES_KEY, InclusionEntry, InclusionTable, encode_bitmap
+from loscar_core.protocol.inclusion_table import EVICTED_ENTRIES_KEY, InclusionEntry, InclusionTable, encode_bitmap
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 

@@ -13,11 +13,11 @@ from worker_checkpoints import accounted_progress, resume_worker, save_worker
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Leave, LeaveReason
+from loscar_core.protocol.term_history import Position
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine, MemberLeft
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 
 LIMITS = ServerLimits(
     min_workers=5, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5

@@ -9,10 +9,10 @@ from cluster import cluster_of
 from recovery_scenarios import replica_report
 from scripted_server import Desk
 
+from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
-from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 
 

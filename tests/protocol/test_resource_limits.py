@@ -9,14 +9,14 @@ import pytest
 from scripted_server import Desk, incarnation, layout
 
 from loscar_core.errors import ModelMismatchError, RejectedError
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.layout import require_same_layout
 from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, Ready, ResyncRequest, Welcome
+from loscar_core.protocol.model_layout import require_same_layout
+from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.table import SPARE_WORKER_SLOTS
-from loscar_core.server.phases.handler import ServerPhase
-from loscar_core.server.recovery.election import ReplicaReport
+from loscar_core.server.membership.member_table import SPARE_WORKER_SLOTS
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.recovery.source_selection import ReplicaReport
 
 
 def test_slots_of_departed_workers_are_reused() -> None:

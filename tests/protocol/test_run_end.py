@@ -16,10 +16,10 @@ from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import CallerIdentity
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
 
 

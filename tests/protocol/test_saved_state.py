@@ -27,12 +27,12 @@ from loscar_core.errors import (
 )
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.layout import Layout, TensorSpec
+from loscar_core.protocol.model_layout import Layout, TensorSpec
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.worker.checkpoint import export_worker, import_worker
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.formats.checkpoint import (
     FORMAT_VERSION,

@@ -10,7 +10,7 @@ from small_sizes import SMALL
 
 from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position
+from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import (
     RECONNECT_REASONS,
     Goodbye,
@@ -24,13 +24,13 @@ from loscar_core.protocol.messages import (
     Welcome,
     WorkerReport,
 )
-from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 
 
 def pending_workers(server: Desk) -> int:

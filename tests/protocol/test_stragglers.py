@@ -15,14 +15,14 @@ from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import Aggregation, FinalRound
-from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import AsyncUpdateApplied, LogLine
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 from loscar_proto.system.memory import allocate_file_backed
 
 

@@ -13,7 +13,6 @@ from small_sizes import SMALL
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ModelMismatchError, RoundMismatchError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.protocol.history import Position, TermHistory
 from loscar_core.protocol.messages import (
     Commit,
     Heartbeat,
@@ -26,12 +25,13 @@ from loscar_core.protocol.messages import (
     WorkerReport,
 )
 from loscar_core.protocol.round_plan import RoundKind, plan_round
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 
 
 @pytest.mark.parametrize(

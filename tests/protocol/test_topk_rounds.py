@@ -29,7 +29,8 @@ from loscar_core.methods import METHODS, apply_method_config, parse_method
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.inclusion import InclusionEntry, decode_bitmap
+from loscar_core.protocol.global_model_replica import state_checksum
+from loscar_core.protocol.inclusion_table import InclusionEntry, decode_bitmap
 from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
@@ -39,15 +40,14 @@ from loscar_core.protocol.messages import (
     SnapshotKind,
     SnapshotRequest,
 )
-from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, missed_coordinates, plan_round
-from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.protocol.topk_chunks import SparseBucket
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
 from loscar_core.worker.checkpoint import export_worker
+from loscar_core.worker.current_round import make_worker_round
 from loscar_core.worker.effects import AggregateUpdate
-from loscar_core.worker.round import make_worker_round
 from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 
 D, K = 40, 7

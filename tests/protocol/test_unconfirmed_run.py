@@ -12,7 +12,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Goodbye, LeaveReason, SnapshotKind, SnapshotRequest
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import MemberLeft
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
 
 
 @pytest.mark.parametrize("rounds", [3, 40])

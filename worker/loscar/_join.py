@@ -33,8 +33,8 @@ from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.identity import make_incarnation_id
-from loscar_core.protocol.inclusion import MAX_SLOTS
+from loscar_core.protocol.inclusion_table import MAX_SLOTS
+from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
 from loscar_proto.system.memory import tune_malloc_for_training

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from loscar._sync.shards import ShardedClient
-from loscar_core.data.ranges import UNBOUNDED_RANGE_END, DataAssignment, SampleRange, sample_indices
+from loscar_core.data.sample_ranges import UNBOUNDED_RANGE_END, DataAssignment, SampleRange, sample_indices
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN
 

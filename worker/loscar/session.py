@@ -25,13 +25,13 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.data import AssignedBatchSampler, make_dataset_spec
-from loscar_core.data.ranges import DataAssignment
+from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import SessionFailedError
 from loscar_core.methods import Method
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import Layout
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.model_layout import Layout
+from loscar_core.protocol.term_history import Position
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ from huggingface_hub import snapshot_download
 from safetensors.torch import load_file, save
 
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.layout import Layout, TensorSpec
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_proto.formats.model_file import iter_named_tensors
 from loscar_proto.system.atomic_files import write_atomic
 

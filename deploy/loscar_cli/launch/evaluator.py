@@ -21,7 +21,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
 from loscar_cli.launch.processes import init_child_process
 from loscar_core.errors import LoscarError
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.log_rotation import append_to_series
 

@@ -32,7 +32,7 @@ from loscar_core.errors import (
     all_errors,
 )
 from loscar_core.protocol.config import RunConfig
-from loscar_core.server.lost_progress import describe_missing_final_update
+from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxyGroup

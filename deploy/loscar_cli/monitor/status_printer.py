@@ -15,7 +15,7 @@ from loscar_cli.monitor.terminal import WatchDisplay
 from loscar_cli.monitor.trackers import Trackers, open_trackers
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_core.errors import ConnectError
-from loscar_core.server.lost_progress import describe_missing_final_update
+from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import RunStatus
 from loscar_core.units import span
 from loscar_proto.convert.status_json import to_json

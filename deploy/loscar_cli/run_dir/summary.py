@@ -15,7 +15,7 @@ from loscar_cli.run_dir.writer import (
 )
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import num_final_rounds
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.status import MemberStatus, RunStatus
 
 if TYPE_CHECKING:

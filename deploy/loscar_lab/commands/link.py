@@ -16,6 +16,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from loscar_lab.link_process import main
+    from loscar_lab.link_emulator_process import main
 
     return main(args.listen, args.to, args.spec, options.parse_int("--seed", args.seed))

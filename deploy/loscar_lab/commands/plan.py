@@ -12,7 +12,7 @@ from loscar_cli.extras import require_package
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
-    from loscar_lab.plan.planner import ClusterScenario
+    from loscar_lab.plan.run_estimator import ClusterScenario
 
 CONFIG_OPTIONS = ("method", "density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps")
 
@@ -41,7 +41,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def read_scenario(args: Namespace) -> ClusterScenario:
     """Build the scenario from the parsed options. Raises ConfigError for invalid or conflicting values."""
-    from loscar_lab.plan.planner import ClusterScenario, WorkerGroup, divide_server_bandwidth
+    from loscar_lab.plan.run_estimator import ClusterScenario, WorkerGroup, divide_server_bandwidth
     from loscar_netem.link_spec import LinkSpec, parse_links
 
     count = options.parse_int("--workers", args.workers, 1, 1 << 16)
@@ -64,8 +64,8 @@ def read_scenario(args: Namespace) -> ClusterScenario:
 def run(args: Namespace) -> int:
     require_package("torch", "lab")
     from loscar_cli.monitor.progress_table import make_console
-    from loscar_lab.plan.planner import estimate_run
-    from loscar_lab.plan.report import CommandOptions, plan_to_json, print_plan
+    from loscar_lab.plan.estimate_output import CommandOptions, plan_to_json, print_plan
+    from loscar_lab.plan.run_estimator import estimate_run
     from loscar_proto.rpc.address import parse_address
 
     parse_address(args.server, "--server")

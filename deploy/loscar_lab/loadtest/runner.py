@@ -30,15 +30,15 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import encode_view
 from loscar_core.errors import ConfigError, WorkerFailedError
 from loscar_core.protocol.buckets import chunk_ranges, make_buckets
-from loscar_core.protocol.layout import Layout, TensorSpec
+from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
-from loscar_core.protocol.replica import state_checksum
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.loadtest.echo_baseline import measure_echo
+from loscar_lab.loadtest.measurement_window import LoadTestCounters, MeasurementWindow
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.window import LoadTestCounters, MeasurementWindow
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.rpc.address import format_address, parse_address, parse_server
 from loscar_proto.rpc.auth import ClientSecurity
@@ -250,7 +250,9 @@ class LoadTest:
             return [address] * options.workers
         host, port = parse_address(address, "--server")
         settings = {"host": host, "port": port, "link": str(options.link), "workers": options.workers}
-        _, ports = await _start_child(children, "loscar_lab.loadtest.link_process", settings, directory / "links.log")
+        _, ports = await _start_child(
+            children, "loscar_lab.loadtest.link_emulator_process", settings, directory / "links.log"
+        )
         targets = [format_address("127.0.0.1", port) for port in ports]
         if isinstance(address, JoinUrl):
             return [JoinUrl(target, address.fingerprint, address.token) for target in targets]

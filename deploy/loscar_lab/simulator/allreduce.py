@@ -12,7 +12,7 @@ from torch import Tensor
 from loscar.optim.mixvr import ALL_REDUCE_TIMEOUT_S
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.server.allreduce import AllReducer
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.simulator.worker_state import SimulatedWorker

@@ -6,7 +6,7 @@ import numpy as np
 
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import Evaluation, Task
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 
 
 class Evaluator:

@@ -9,7 +9,7 @@ from functools import partial
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message

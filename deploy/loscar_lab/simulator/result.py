@@ -10,10 +10,10 @@ from loscar.tasks import Task
 from loscar_cli.run_dir.writer import method_options, summarize_settings, valley_width
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import num_final_rounds
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.evaluator import Evaluator

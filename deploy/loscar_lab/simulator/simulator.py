@@ -29,10 +29,10 @@ from loscar.tasks.partition import BatchIterator, split_indices
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.allreduce import SimulatedAllReduce
 from loscar_lab.simulator.batched_steps import BatchedSgd
 from loscar_lab.simulator.deferred_steps import DeferredStepRunner

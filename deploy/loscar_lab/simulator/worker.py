@@ -13,7 +13,7 @@ from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.worker.effects import SendMessage, WorkerEffect
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
 
 

@@ -17,11 +17,17 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode_view, value_count
 from loscar_core.errors import MalformedMessageError, RoundMismatchError, SelectionMismatchError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
-from loscar_core.protocol.buffers import MAX_MAGNITUDE, average_buffers, from_bytes, to_bytes, validate_buffer_changes
-from loscar_core.protocol.inclusion import encode_bitmap
-from loscar_core.protocol.memory_policy import MemoryPolicy
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
+from loscar_core.protocol.inclusion_table import encode_bitmap
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.replica import Floats, GlobalModelReplica, slice_indexer
+from loscar_core.protocol.model_buffers import (
+    MAX_MAGNITUDE,
+    average_buffers,
+    from_bytes,
+    to_bytes,
+    validate_buffer_changes,
+)
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate, block_norms

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion import InclusionEntry
-from loscar_core.protocol.memory_policy import MemoryPolicy
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Commit, OpenRound, ServerMessage
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan, make_end_of_run_plan
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.autotune import AutoTuner

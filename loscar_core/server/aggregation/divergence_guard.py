@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from loscar_core.server.aggregation.work_tracker import WorkerStepTracker
+from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 
 MIN_HISTORY_STEPS = 32
 """A worker's history counts only after this many steps, because early updates grow quickly."""

@@ -15,9 +15,9 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import decode, value_count
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
-from loscar_core.protocol.buffers import MAX_MAGNITUDE
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.model_buffers import MAX_MAGNITUDE
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.topk_chunks import SparseBucket, encode_sparse_chunks
 from loscar_core.selection.selectors import Indices

@@ -30,7 +30,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 
 UPDATE_NORM_EXPONENT = 4
 EXTRAPOLATION_EXPONENT = 1.5

@@ -15,10 +15,10 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 
-from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Heartbeat, Hello, PartialSnapshot, WorkerReport
-from loscar_core.protocol.replica import GlobalModelReplica
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.autotune import WorkerSpeedEstimator

@@ -15,10 +15,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from loscar_core.errors import RejectedError
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.terms import TermTracker

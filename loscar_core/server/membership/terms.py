@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from loscar_core.errors import RoundMismatchError
-from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.config import ServerLimits
 
 MAX_PLAUSIBLE_TERM_JUMP = 1 << 32

@@ -12,9 +12,7 @@ from dataclasses import replace
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
     Contribution,
     Hello,
@@ -25,14 +23,16 @@ from loscar_core.protocol.messages import (
     SnapshotRequest,
     WorkerMessage,
 )
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import rounds_to_cover_model
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.handler import PhaseHandler, ServerPhase, ServerState
+from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.training import Training
-from loscar_core.server.recovery.election import (
+from loscar_core.server.recovery.source_selection import (
     RecoverySource,
     ReplicaReport,
     StateId,

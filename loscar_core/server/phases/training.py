@@ -12,18 +12,18 @@ import numpy as np
 
 from loscar_core.errors import DivergedError, LoscarError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, ResyncRequest, WorkerMessage
-from loscar_core.protocol.replica import Floats, GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, resolve_selection
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.lost_progress import MissingFinalUpdateTracker, describe_missing_final_update
 from loscar_core.server.membership.member import Member, OneTimeWarning
-from loscar_core.server.phases.handler import PhaseHandler, ServerPhase, ServerState
-from loscar_core.server.recovery.election import StateId
+from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
+from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
+from loscar_core.server.recovery.source_selection import StateId
 from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import (

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from loscar_core.errors import RejectedError
-from loscar_core.protocol.history import TERM_CONFIRMATION_S
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS
+from loscar_core.protocol.term_history import TERM_CONFIRMATION_S
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
-from loscar_core.server.recovery.election import ReplicaReport, StateId
+from loscar_core.server.recovery.source_selection import ReplicaReport, StateId
 
 MAX_UNCONFIRMED_S = 0.8 * TERM_CONFIRMATION_S
 """Maximum number of seconds for which a conflicting replica can replace an unconfirmed run."""

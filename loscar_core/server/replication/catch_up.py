@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from loscar_core.errors import RoundMismatchError
-from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.global_model_replica import GlobalModelReplica, selection_offsets_within
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     AggregateChunk,
@@ -21,9 +21,9 @@ from loscar_core.protocol.messages import (
     SnapshotChunk,
     SnapshotKind,
 )
-from loscar_core.protocol.replica import GlobalModelReplica, selection_offsets_within
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, missed_coordinates
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer

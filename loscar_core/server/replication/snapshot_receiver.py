@@ -9,9 +9,9 @@ import numpy as np
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import require_finite
 from loscar_core.errors import MalformedMessageError, RejectedError
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, as_bytes
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotHeader, SnapshotKind
-from loscar_core.protocol.replica import Floats, GlobalModelReplica, as_bytes
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
 class IncomingWorkerSnapshot:

@@ -14,14 +14,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 
-from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.round_plan import RoundKind
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.disconnected import DisconnectedWorkers
+from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member, MemberState
+from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.quorum import Quorum
-from loscar_core.server.membership.table import MemberTable
 
 IDLE_WORKER_GRACE_S = 2.0
 """Seconds that the final round waits for an idle worker, whose contribution would have no weight."""

@@ -19,9 +19,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from loscar_core.protocol.inclusion import InclusionEntry
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
-from loscar_core.protocol.replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator

@@ -16,11 +16,11 @@ from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.inclusion import InclusionEntry
-from loscar_core.protocol.layout import DTYPE_EPSILON
-from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
-from loscar_core.protocol.replica import Floats, GlobalModelReplica
+from loscar_core.protocol.model_layout import DTYPE_EPSILON
+from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.round_plan import (
     RoundKind,
     RoundPlan,
@@ -36,10 +36,10 @@ from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.disconnected import DisconnectedWorkers
+from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, Member, MemberState
+from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.quorum import Quorum
-from loscar_core.server.membership.table import MemberTable
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 
 ROUND_RATE_MARGIN = 2.0

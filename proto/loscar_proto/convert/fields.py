@@ -8,15 +8,15 @@ from functools import partial
 from typing import Any, TypeVar
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.data.ranges import DataAssignment, SampleRange
+from loscar_core.data.sample_ranges import DataAssignment, SampleRange
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.identity import INCARNATION_ID_BYTES
-from loscar_core.protocol.inclusion import InclusionEntry
-from loscar_core.protocol.layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, Shard, TensorSpec
+from loscar_core.protocol.inclusion_table import InclusionEntry
+from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, Shard, TensorSpec
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
+from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
 from loscar_core.selection.permutation import MAX_DOMAIN
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto._generated import parameter_server_pb2 as pb

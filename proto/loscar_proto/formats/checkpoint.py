@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, SnapshotHeader
-from loscar_core.protocol.replica import Floats, GlobalModelReplica
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.worker.checkpoint import SavedWorker
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord, UnconfirmedSum
-from loscar_core.worker.round import make_worker_round
+from loscar_core.worker.current_round import make_worker_round
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import (
     CONVERTER,

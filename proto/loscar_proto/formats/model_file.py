@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.integers import FLOATS_PER_INTEGER_DTYPE, join_floats_into_integers
-from loscar_core.protocol.layout import Layout, TensorSpec, tensor_offsets
-from loscar_core.protocol.replica import Floats, as_bytes
+from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, join_floats_into_integers
+from loscar_core.protocol.global_model_replica import Floats, as_bytes
+from loscar_core.protocol.model_layout import Layout, TensorSpec, tensor_offsets
 from loscar_proto.system.atomic_files import open_atomic
 
 _END_MARKER_KEY = "end_marker"

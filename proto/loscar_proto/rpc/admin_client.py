@@ -8,9 +8,9 @@ import grpc
 import numpy as np
 
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_layout import Layout
+from loscar_core.protocol.term_history import Position
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_from_pb

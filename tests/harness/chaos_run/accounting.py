@@ -20,10 +20,10 @@ from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode_view
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
-from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices, as_indices
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 

@@ -28,8 +28,8 @@ import numpy as np
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
 from chaos_run.audit_log import read_sent
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.protocol.replica import Floats, GlobalModelReplica
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_server.event_log import plan_from_fields, read_events, weights_from_fields
 
 Event = dict[str, Any]

@@ -29,7 +29,7 @@ from chaos_run.accounting import Taken
 from loscar.session import Session
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.system.atomic_files import write_json
 from loscar_server.event_log import plan_from_fields, plan_to_fields

@@ -18,15 +18,15 @@ import numpy as np
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, LoscarError, NonFiniteError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import WorkerMessage, WorkerReport
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.checkpoint import export_worker
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import (
     decode_server_message,
     decode_worker_message,

@@ -9,7 +9,7 @@ from conversation import DRAINED, GONE, LISTENER, MESSAGE, RUN, SERVERS, STOP, T
 
 from loscar_core.protocol.messages import ServerMessage, WorkerReport
 from loscar_core.worker import effects as we
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import decode_server_message
 from loscar_proto.convert.messages import encode_worker_message as encode
 

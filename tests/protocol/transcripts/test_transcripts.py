@@ -14,12 +14,12 @@ import pytest
 from cluster import Cluster, SimWorker, Stream
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.inclusion import decode_bitmap
+from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerReport
+from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 
 HERE = Path(__file__).parent
 TICK_S, SLOW_LINK_S = 0.1, 1.0

@@ -13,7 +13,7 @@ from random_schedules import Chaos
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode_view
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker import machine as worker_engine
+from loscar_core.worker import state_machine as worker_engine
 
 VIEW_FACTORIES: dict[str, Callable[[np.ndarray], Any]] = {
     "slice": lambda a: a[5:9],

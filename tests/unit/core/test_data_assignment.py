@@ -9,9 +9,15 @@ from collections import Counter
 import pytest
 from scripted_server import Desk, incarnation
 
-from loscar_core.data.cursor import DataCursor
-from loscar_core.data.dispatcher import DataDispatcher
-from loscar_core.data.ranges import UNBOUNDED_RANGE_END, DataAssignment, merge_ranges, sample_indices, subtract_ranges
+from loscar_core.data.sample_cursor import DataCursor
+from loscar_core.data.sample_dispatcher import DataDispatcher
+from loscar_core.data.sample_ranges import (
+    UNBOUNDED_RANGE_END,
+    DataAssignment,
+    merge_ranges,
+    sample_indices,
+    subtract_ranges,
+)
 from loscar_core.errors import ConfigError, MalformedMessageError
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, LeaveReason
 from loscar_proto.convert.fields import assignment_from_pb, assignment_to_pb

@@ -13,7 +13,7 @@ from processes import Process, Processes, status_of, wait_until
 
 from loscar_cli.main import build_parser, main
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.replica import state_checksum
+from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.report import format_capacity, format_result
 from loscar_lab.loadtest.runner import LoadTest, check_private_address

@@ -20,16 +20,17 @@ from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.buckets import chunk_ranges, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
-from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.config import ServerLimits
 from loscar_lab.commands.plan import read_scenario
-from loscar_lab.plan.planner import (
+from loscar_lab.plan.estimate_output import round_timeout_s
+from loscar_lab.plan.run_estimator import (
     HEARTBEAT_BYTES_PER_DAY,
     ClusterScenario,
     RoundProfile,
@@ -37,7 +38,6 @@ from loscar_lab.plan.planner import (
     WorkerGroup,
     estimate_run,
 )
-from loscar_lab.plan.report import round_timeout_s
 from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.speedup import expected_speedup
 from loscar_netem.link_spec import LinkSpec

@@ -18,23 +18,23 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
-from loscar_core.data.ranges import DataAssignment
+from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.inclusion import InclusionEntry, InclusionTable
-from loscar_core.protocol.layout import Layout, Shard, TensorSpec
+from loscar_core.protocol.inclusion_table import InclusionEntry, InclusionTable
+from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import config_from_pb, config_to_pb
 from loscar_proto.convert.messages import (

@@ -37,14 +37,14 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, LoscarError, ResourceError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig, run_id_from_name
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import AggregateChunk
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto.formats.checkpoint import encode_server_state
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
@@ -391,7 +391,7 @@ import sys
 from pathlib import Path
 import numpy as np
 from dataclasses import replace
-from loscar_core.protocol.history import Position
+from loscar_core.protocol.term_history import Position
 from loscar_server.checkpoint import CheckpointStore
 checkpoints = CheckpointStore(Path(sys.argv[1]), max_checkpoints=3)
 saved = checkpoints.load_newest()

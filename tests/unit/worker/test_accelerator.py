@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from loscar._sync import mailbox, model_sync
+from loscar._sync import model_sync, thread_mailbox
 from loscar._sync.status import WorkerStatus
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch import buffers, flat_model, indexing
@@ -26,7 +26,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 
 aten = torch.ops.aten
@@ -70,7 +70,7 @@ class Accelerator(TorchDispatchMode):
 def accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
     """Yield the simulated accelerator, with asynchronous copies as on a GPU."""
     monkeypatch.setattr(HostCopy, "add", lambda *_: None)
-    for module in (mailbox, flat_model, indexing, model_sync, buffers):
+    for module in (thread_mailbox, flat_model, indexing, model_sync, buffers):
         monkeypatch.setattr(module, "copy_to_device", lambda values, device: values.to(device, non_blocking=True))
     with Accelerator() as mode:
         yield mode

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError, ModelMismatchError
-from loscar_core.protocol.layout import require_same_layout
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.model_layout import require_same_layout
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 
 
 class Buffers(nn.Module):

@@ -11,16 +11,16 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from loscar._sync.mailbox import PreparedUpdate
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from loscar._sync.mailbox import PreparedUpdate
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection, SweepIndex
 from loscar_core.array_pool import ArrayPool
-from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.worker.effects import ContributionsResolved
 
 NUM_PARAMETERS, MAX_OVERHEAD = 124_000_000, 0.05

@@ -14,7 +14,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, ModelChangedError
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
 class Mixed(nn.Module):

@@ -21,10 +21,10 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn

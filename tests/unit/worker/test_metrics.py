@@ -17,7 +17,7 @@ from scraping import Scrape, check_conventions
 
 from loscar.metrics import STEP_COUNT_BUCKETS, WorkerMetrics
 from loscar.round_record import RoundRecord
-from loscar_core.protocol.history import Position
+from loscar_core.protocol.term_history import Position
 
 RECORD = RoundRecord(
     round=1,

@@ -31,15 +31,15 @@ from loscar_core.methods import MergeInput
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.layout import Shard
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import StopRun, WorkerMessage
-from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import CloseStream, SendToPeers
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 

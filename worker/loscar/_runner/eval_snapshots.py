@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_proto.system.atomic_files import open_atomic
 
 _HEADER = struct.Struct("<QdQI4x")  # round, run time in s, steps, CRC-32 of the values

@@ -29,8 +29,8 @@ from loscar_core.methods import MergeInput, Method, require_selection
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.messages import WorkerMessage
-from loscar_core.protocol.replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.worker.effects import (
     AggregateUpdate,
@@ -45,7 +45,7 @@ from loscar_core.worker.effects import (
     RunEnded,
     WorkerEffect,
 )
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.system.plugins import load_method
 
 EMPTY_SELECTION = PreparedSelection(0, ())

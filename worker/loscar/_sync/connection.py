@@ -37,7 +37,6 @@ from loscar_core.errors import (
     VersionMismatchError,
 )
 from loscar_core.protocol.allreduce import AllReduceResult
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
     RECONNECT_REASONS,
     Contribution,
@@ -51,6 +50,7 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
     WorkerReport,
 )
+from loscar_core.protocol.term_history import Position
 from loscar_core.worker.anchor import CHECKSUM_BLOCK_SIZE
 from loscar_core.worker.effects import (
     AggregateUpdate,
@@ -61,7 +61,7 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import threading
 
-from loscar_core.data.cursor import DataCursor
-from loscar_core.data.ranges import DataAssignment
+from loscar_core.data.sample_cursor import DataCursor
+from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import ConfigError
 
 

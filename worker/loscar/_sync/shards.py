@@ -31,10 +31,10 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError, RunFinishedError
 from loscar_core.methods import Method
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import Shard
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.term_history import Position
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.system.memory import release_freed_memory

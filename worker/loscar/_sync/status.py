@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Welcome
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.term_history import Position
 
 
 class TrafficCounters(NamedTuple):

@@ -20,15 +20,15 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from loscar._torch.indexing import copy_to_device
-from loscar_core.compression.integers import (
+from loscar_core.compression.integer_encoding import (
     FLOATS_PER_INTEGER_DTYPE,
     join_floats_into_integers,
     split_integers_into_floats,
 )
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.layout import TensorSpec, tensor_offsets
-from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_layout import TensorSpec, tensor_offsets
+from loscar_core.protocol.transfer_sizes import TransferSizes
 
 log = logging.getLogger("loscar.worker")
 

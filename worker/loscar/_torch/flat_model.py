@@ -38,10 +38,10 @@ from loscar._torch.indexing import (
 from loscar._torch.shadow_weights import ShadowWeights
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, ModelChangedError
-from loscar_core.protocol.layout import Layout, Shard, TensorSpec
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices, SelectionKind, rounds_to_cover_model
 from loscar_proto.system.memory import release_freed_memory
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from loscar._torch.indexing import GPU_DEVICE_TYPES, StorageIndex, write_at
 from loscar_core.array_pool import ArrayPool
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.worker.effects import BFloat16Bits
 
 

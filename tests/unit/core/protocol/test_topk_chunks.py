@@ -15,8 +15,8 @@ from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.errors import DivergedError, LoscarError, MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.messages import AggregateChunk
-from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.protocol.topk_chunks import SparseBucket, SparseChunk, encode_sparse_chunks
+from loscar_core.protocol.transfer_sizes import TransferSizes
 
 SPAN = TransferSizes().top_k_bucket_size
 BUCKET = Bucket(1, SPAN, 2 * SPAN - 5)

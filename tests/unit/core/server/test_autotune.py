@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import WorkerReport
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, plan_round
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import (
     MAX_OVERHEAD_FRACTION,
     MAX_SWEEP_LENGTH,

@@ -10,16 +10,16 @@ from scripted_server import incarnation, layout
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import PROTOCOL_VERSION
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Hello, LeaveReason
-from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.disconnected import DisconnectedWorkers
+from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member
+from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.quorum import Quorum
-from loscar_core.server.membership.table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.rounds.barrier import (
     AggregateBuckets,

@@ -11,15 +11,15 @@ from scripted_server import incarnation, layout
 
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION
-from loscar_core.protocol.history import Position
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.term_history import Position
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState, SnapshotTransfer
+from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.quorum import Quorum
-from loscar_core.server.membership.table import MemberTable
 from loscar_core.server.membership.terms import MAX_PLAUSIBLE_TERM_JUMP, TermTracker
-from loscar_core.server.phases.handler import PHASE_TRANSITIONS, ServerPhase
+from loscar_core.server.phases.base import PHASE_TRANSITIONS, ServerPhase
 from loscar_core.server.run_clock import RunClock
 
 LIMITS = ServerLimits(recovery_timeout_s=60.0, heartbeat_s=2.0, worker_timeout_s=15.0)

@@ -9,8 +9,8 @@ import pytest
 from scripted_server import Desk, incarnation
 from small_sizes import SMALL
 
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Commit, OpenRound
+from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState

@@ -10,7 +10,6 @@ from cluster import cluster_of
 from scripted_server import Desk, incarnation
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
-from loscar_core.protocol.identity import make_incarnation_id
 from loscar_core.protocol.messages import (
     Commit,
     Contribution,
@@ -23,6 +22,7 @@ from loscar_core.protocol.messages import (
     SlotAssignment,
     Welcome,
 )
+from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.server import effects as fx
 
 

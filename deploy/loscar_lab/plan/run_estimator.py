@@ -20,9 +20,9 @@ from loscar.tasks.base import ArrayDataset, Batch, Task
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.memory_policy import MemoryPolicy
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, resolve_num_coordinates
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.result import SimulationPlan, SimulationResult

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.server.membership.member import Member, MemberState
 
 

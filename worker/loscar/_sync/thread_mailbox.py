@@ -16,7 +16,7 @@ from loscar._torch.host_copy import HostCopy, round_to_dtype
 from loscar._torch.indexing import PreparedSelection, copy_to_device
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import LoscarError, SessionFailedError
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.effects import ModelUpdate, RoundOpened, RunEnded
 

@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from loscar._sync.participant import Participant
 from loscar._torch.flat_model import FlatModel, iter_wrapped_modules
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
-from loscar_core.protocol.layout import require_same_layout
+from loscar_core.protocol.model_layout import require_same_layout
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 
 from loscar_core.compression.checksum import crc32
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.inclusion import InclusionTable
+from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import SnapshotHeader
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, RoundHistory, RoundPlan
+from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import Indexer, Indices, SelectionKind, as_indices
 
 Floats = NDArray[np.float32]

@@ -15,10 +15,10 @@ from rich.table import Table
 
 from loscar_cli.options import to_arguments, to_settings
 from loscar_core.protocol.round_plan import num_final_rounds, resolve_selection
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.units import size, span, speed
-from loscar_lab.plan.planner import DAY_S, RunEstimate
+from loscar_lab.plan.run_estimator import DAY_S, RunEstimate
 from loscar_lab.speedup import describe_expected
 
 JOIN_URL_PLACEHOLDER = "JOIN_URL"

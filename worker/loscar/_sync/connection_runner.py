@@ -22,11 +22,11 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.allreduce import AllReduceChunk
-from loscar_core.protocol.layout import Shard, require_same_layout
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.model_layout import Shard, require_same_layout
 from loscar_core.worker.checkpoint import export_worker, import_worker
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 

@@ -9,10 +9,10 @@ import grpc
 import pytest
 
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import Hello
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto.convert.messages import encode_worker_message
 from loscar_server.service import ParameterService
 

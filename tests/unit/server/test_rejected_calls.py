@@ -5,7 +5,7 @@ from __future__ import annotations
 import tracemalloc
 
 from loscar_core.errors import MalformedMessageError, ModelMismatchError, RejectedError
-from loscar_server.rejections import MAX_DETAIL_LENGTH, MAX_ENTRIES, MAX_NAME_LENGTH, RejectionTable
+from loscar_server.rejected_calls import MAX_DETAIL_LENGTH, MAX_ENTRIES, MAX_NAME_LENGTH, RejectionTable
 
 
 def test_rejections_are_counted_by_peer_and_kind() -> None:

@@ -9,7 +9,7 @@ from loscar._sync.mailbox import CopyRequest, ModelSnapshot, PendingRound, Stage
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.sync_schedule import SyncSchedule
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from loscar_core.protocol.identity import INCARNATION_ID_BYTES, worker_id_of
+from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES, worker_id_of
 
 MAX_SLOTS = 1 << 20
 """Maximum number of slots in a roster."""

@@ -30,9 +30,7 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import Layout, Shard
-from loscar_core.protocol.memory_policy import MemoryPolicy
+from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     AggregateChunk,
@@ -56,15 +54,18 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
     WorkerReport,
 )
-from loscar_core.protocol.replica import Floats, read_only_view, slice_indexer
+from loscar_core.protocol.model_layout import Layout, Shard
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_async_round
-from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
 from loscar_core.worker.anchor import Anchor, AnchorStatus
 from loscar_core.worker.catch_up import IncomingSnapshot, SnapshotReceiver, snapshot_chunks
 from loscar_core.worker.contribution_builder import ContributionBuilder
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
+from loscar_core.worker.current_round import WorkerRound, make_worker_round
 from loscar_core.worker.effects import (
     AggregateUpdate,
     BFloat16Bits,
@@ -81,16 +82,15 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.low_precision import LowPrecisionRounder
+from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.membership import KnownServers, Membership
-from loscar_core.worker.reconcile import (
+from loscar_core.worker.reconcile_contributions import (
     PreviousProcessState,
     discard_local_progress,
     last_included_contribution,
     reconcile,
 )
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
-from loscar_core.worker.round import WorkerRound, make_worker_round
 from loscar_core.worker.run_state import JoinedRun, RunProgress
 
 

@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 from itertools import count
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
-from loscar_core.protocol.identity import (
+from loscar_core.protocol.inclusion_table import EVICTED_ENTRIES_KEY
+from loscar_core.protocol.messages import Hello, LeaveReason, RosterChange, SlotAssignment
+from loscar_core.protocol.worker_identity import (
     INCARNATION_ID_BYTES,
     SECRET_DERIVED_ID_PREFIX,
     is_id_derived_from_secret,
     verify_incarnation_secret,
 )
-from loscar_core.protocol.inclusion import EVICTED_ENTRIES_KEY
-from loscar_core.protocol.messages import Hello, LeaveReason, RosterChange, SlotAssignment
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, MemberState, MemberStats
 

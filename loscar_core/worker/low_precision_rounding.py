@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode
-from loscar_core.protocol.layout import Layout, tensor_offsets
-from loscar_core.protocol.replica import Floats, selection_offsets_within, slice_indexer
+from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within, slice_indexer
+from loscar_core.protocol.model_layout import Layout, tensor_offsets
 from loscar_core.selection.selectors import Indexer
 
 ROUNDING_BLOCK_SIZE = 1 << 17

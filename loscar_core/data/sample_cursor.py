@@ -13,7 +13,7 @@ import random
 from collections import deque
 from dataclasses import replace
 
-from loscar_core.data.ranges import (
+from loscar_core.data.sample_ranges import (
     MAX_ASSIGNED_RANGES,
     MAX_REPORTED_RANGES,
     MAX_REQUESTED_SAMPLES,

@@ -16,7 +16,7 @@ from loscar._torch.indexing import PreparedSelection
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan
 from loscar_core.selection.selectors import Indexer, rounds_to_cover_model
 from loscar_core.worker.effects import AggregateUpdate, ContributionsResolved, ModelUpdate, RoundOpened
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 MIN_ROUNDS_PER_STEP_TO_PREFETCH = 0.25
 """Minimum rate of rounds at which copies are made for future rounds. At lower rates most copies would go unused."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from itertools import chain
 
-from loscar_core.data.ranges import (
+from loscar_core.data.sample_ranges import (
     MAX_ASSIGNED_RANGES,
     MAX_REPORTED_RANGES,
     MAX_REQUESTED_SAMPLES,

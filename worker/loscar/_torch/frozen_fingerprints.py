@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from loscar._torch.buffers import TensorRef, make_tensor_spec
-from loscar_core.protocol.layout import FINGERPRINT_SAMPLES, TensorSpec
+from loscar_core.protocol.model_layout import FINGERPRINT_SAMPLES, TensorSpec
 
 FINGERPRINT_ROW_SIZE = 1 << 12
 """Length of the sign vector with which each row of values is multiplied."""

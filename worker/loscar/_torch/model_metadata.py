@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.layout import MAX_METADATA_ENTRIES, MAX_METADATA_LENGTH
+from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_METADATA_LENGTH
 
 MAX_LISTED_LABELS = 256
 """Up to this number each label is an entry of its own, so that an error can name the first one that differs."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
 
-from loscar_core.compression.integers import FLOATS_PER_INTEGER_DTYPE
+from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE
 from loscar_core.errors import ConfigError, MalformedMessageError, MetadataMismatchError, ModelMismatchError
 
 MAX_NUM_PARAMETERS = 1 << 40

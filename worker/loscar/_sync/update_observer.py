@@ -6,7 +6,7 @@ from typing import Protocol
 
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import ModelUpdate
-from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 class SyncObserver(Protocol):

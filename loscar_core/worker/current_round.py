@@ -12,13 +12,13 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, decode, decode_into, encode_view, require_finite, value_count
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
-from loscar_core.protocol.buffers import from_bytes, to_bytes
-from loscar_core.protocol.memory_policy import MemoryPolicy
+from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.replica import Floats, selection_offsets_within
+from loscar_core.protocol.model_buffers import from_bytes, to_bytes
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.protocol.topk_chunks import SparseBucket, encode_sparse_chunks
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indexer, as_indices, indexer_size
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import BFloat16Bits, RoundOpened

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.protocol.inclusion import InclusionEntry
-from loscar_core.protocol.replica import Floats, read_only_view, selection_offsets_within
+from loscar_core.protocol.global_model_replica import Floats, read_only_view, selection_offsets_within
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord

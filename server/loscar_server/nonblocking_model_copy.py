@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.replica import Floats
-from loscar_core.server.machine import ServerStateMachine
-from loscar_core.server.phases.handler import ServerPhase
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 
 CopyAllocator = Callable[[int], Floats | None]
 """Returns a float32 array of the given size to copy into, or None to use ordinary memory. Called in a thread."""

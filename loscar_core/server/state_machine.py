@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from loscar_core.data.dispatcher import DataDispatcher
+from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import (
     LoscarError,
     MalformedMessageError,
@@ -25,8 +25,7 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import require_same_layout, require_same_metadata
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import (
     Contribution,
     Heartbeat,
@@ -42,17 +41,18 @@ from loscar_core.protocol.messages import (
     StopRun,
     WorkerMessage,
 )
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.model_layout import require_same_layout, require_same_metadata
+from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.ending import RunEndState
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases.handler import PhaseHandler, ServerPhase, ServerState
+from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.run_termination import RunEndState
 
 
 class ServerStateMachine(ServerState):

@@ -14,7 +14,6 @@ from small_sizes import SMALL
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, NonFiniteError, ProtocolError, RoundMismatchError
 from loscar_core.protocol import round_plan as plan_module
-from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
@@ -27,10 +26,11 @@ from loscar_core.protocol.messages import (
     SnapshotRequest,
 )
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
+from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker.current_round import make_worker_round
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
-from loscar_core.worker.machine import WorkerStateMachine
-from loscar_core.worker.round import make_worker_round
+from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 def joined_worker() -> tuple[WorkerStateMachine, Cluster]:

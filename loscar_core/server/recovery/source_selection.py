@@ -27,9 +27,9 @@ from statistics import median_low
 from typing import TypeVar
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position
-from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Hello, SnapshotHeader
+from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.worker_identity import worker_id_of
 
 T = TypeVar("T")
 

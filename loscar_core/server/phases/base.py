@@ -10,10 +10,10 @@ import math
 from collections.abc import Iterator
 from enum import StrEnum
 
-from loscar_core.data.dispatcher import DataDispatcher
+from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import DivergedError, JoinUrlRevokedError, LoscarError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.layout import Layout
+from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
     RECONNECT_REASONS,
     Goodbye,
@@ -23,17 +23,17 @@ from loscar_core.protocol.messages import (
     Welcome,
     WorkerMessage,
 )
-from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.ending import RunEndState
 from loscar_core.server.membership.member import Member
+from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.quorum import Quorum
-from loscar_core.server.membership.table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.recovery.election import StateId
+from loscar_core.server.recovery.source_selection import StateId
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.run_termination import RunEndState
 from loscar_core.server.step_counter import StepCounter
 
 
