@@ -11,17 +11,16 @@ PAGE = ROOT / "tests" / "FAILURES.md"
 ROW = re.compile(r"^\| (.+) \| .+ \| \[`(\w+)`\]\((.+)\) \|$", re.MULTILINE)
 
 
-def test_each_promise_is_the_readmes_and_has_its_test() -> None:
-    readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
+def test_each_guarantee_is_in_the_readme_and_has_a_test() -> None:
+    readme = " ".join((ROOT / "README.md").read_text(encoding="utf-8").lower().split())
     rows = ROW.findall(PAGE.read_text(encoding="utf-8"))
     assert len(rows) > 8
-    for promise, test, file in rows:
-        assert [part for part in promise.split("; ") if part not in readme] == []
+    for guarantee, test, file in rows:
+        assert [part for part in guarantee.lower().split(" … ") if part not in readme] == []
         assert f"def {test}(" in (PAGE.parent / file).read_text(encoding="utf-8")
-    tests = (
-        (ROOT / "tests" / "protocol" / "test_guarantees.py").read_text(encoding="utf-8").partition("MECHANISMS: ")[2]
-    )
-    assert set(re.findall(r"^ {4}(\w+): \w+,$", tests, re.MULTILINE)) <= {test for _, test, _ in rows}
+    source = (ROOT / "tests" / "protocol" / "test_guarantees.py").read_text(encoding="utf-8")
+    tested = re.findall(r"^ {4}(\w+): \w+,$", source.partition("MECHANISMS: ")[2], re.MULTILINE)
+    assert set(tested) <= {test for _, test, _ in rows}
 
 
 @pytest.mark.parametrize("page", ["CONTRIBUTING.md", "tests/FAILURES.md"])
