@@ -1,7 +1,8 @@
-"""Shared benchmark utilities: options, running `loscar`, targets, result files, tables and loss plots.
+"""Shared benchmark utilities: options, running `loscar`, targets, result files and tables.
 
 Every benchmark is a seeded, standalone script that ends with `finish`. That function prints the measurements, writes
-them as JSON to `benchmarks/results/`, and returns the exit status: 0 if all targets are met, otherwise 1.
+them as JSON to `benchmarks/results/`, draws their chart if they have one, and returns the exit status: 0 if all targets
+are met, otherwise 1.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from datetime import date
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -199,6 +201,11 @@ def finish(
     path: Path = arguments.output or RESULTS / f"{name}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+    from benchmarks import _charts  # Imported late, so that it does not affect the measurements.
+
+    if name in _charts.CHARTS and find_spec("matplotlib"):
+        chart_path = path.with_suffix(".png") if arguments.output else PLOT_DIR / _charts.file_name(name)
+        _charts.draw(name, record, chart_path)
     if arguments.json:
         print(json.dumps(record))
     else:
@@ -206,26 +213,3 @@ def finish(
         print(table(headings, rows), *targets, *filter(None, [text]), sep="\n")
         print(f"{verdict}written to {os.path.relpath(path)}")
     return 0 if met else 1
-
-
-def draw_losses(curves: Mapping[str, tuple[Sequence[float], Sequence[float]]], x_label: str, path: Path) -> None:
-    """Plot test loss curves. Do nothing if matplotlib is not installed.
-
-    Args:
-        curves: The x values and losses of each curve, by label.
-        x_label: Label of the x axis.
-        path: Image file to write.
-    """
-    from loscar_lab.report import plots
-
-    try:
-        figure = plots.new_figure(2.8)
-    except ImportError:
-        return
-    axes = figure.subplots()
-    for number, (label, (x_values, losses)) in enumerate(curves.items()):
-        axes.plot(x_values, losses, label=label, **plots.style(number))
-    axes.set_xlabel(x_label)
-    axes.set_ylabel("test loss")
-    plots.legend_above(figure)
-    plots.save(figure, path)

@@ -1,4 +1,4 @@
-"""Generate the result tables in README.md and docs/ from the files in benchmarks/results/.
+"""Generate the result tables in the Markdown pages from the files in benchmarks/results/.
 
 python benchmarks/figures.py            update the pages between their markers
 python benchmarks/figures.py --check    exit with status 1 if a page is out of date
@@ -8,17 +8,23 @@ python benchmarks/figures.py NAME       print the table of one result
 from __future__ import annotations
 
 import argparse
+import ast
 import json
 import re
+import statistics
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from benchmarks._bench import RESULTS, ROOT
+from benchmarks._charts import FLEET_LABELS, time_to_loss
+from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 
-README = ROOT / "README.md"
-PAGES = [ROOT / "docs" / name for name in ("results.md", "reliability.md", "paper.md")]
-BEGIN, END = "<!-- figures: made by benchmarks/figures.py -->", "<!-- end of figures -->"
+CANDIDATES = ("README.md", "benchmarks/*.md", "docs/**/*.md", "tests/*.md")
+PAGES = sorted(
+    page for pattern in CANDIDATES for page in ROOT.glob(pattern) if "<!-- table: " in page.read_text(encoding="utf-8")
+)
+"""The pages that contain generated blocks."""
 
 
 def load(name: str) -> dict[str, Any]:
@@ -28,11 +34,11 @@ def load(name: str) -> dict[str, Any]:
 
 def row(what: str, target: str, measured: str, script: str) -> str:
     [path] = RESULTS.parent.glob(f"*/{script}.py")
-    return f"| {what} | {target} | {measured} | [`{path.name}`]({path.relative_to(ROOT)}) |"
+    return f"| {what} | {target} | {measured} | [`{path.name}`]({path.relative_to(RESULTS.parent)}) |"
 
 
-def figures() -> str:
-    """Return the README's table, followed by a line that describes the machine."""
+def basics() -> str:
+    """Return a table of the default run's accuracy and overhead, followed by a line that describes the machine."""
     job, a9a, session, cli = map(load, ("main_job", "a9a", "session_overhead", "cli_start"))
     seeds = len(job["runs"])
     up = [b / r["wall_seconds"] for r in job["runs"] for b in r["bytes_up"]]
@@ -85,16 +91,84 @@ def figures() -> str:
     m = session["machine"]
     where = f"{m['system']} on {m['cores']} shared {m['architecture']} cores, Python {m['python']}, torch {m['torch']}"
     head = "| what | target | measured | script |\n|---|---|---|---|\n"
-    return f"{head}{chr(10).join(rows)}\n\nMeasured on {where}; no GPU.\n"
+    return f"{head}{chr(10).join(rows)}\n\nMeasured on {where}; no GPU."
 
 
-def updated(text: str) -> str:
-    """Return the README's text with its generated block replaced."""
-    before, _, rest = text.partition(BEGIN)
-    _, mark, after = rest.partition(END)
-    if not mark:
-        raise SystemExit(f"{README} lacks the markers {BEGIN} and {END}")
-    return f"{before}{BEGIN}\n\n{figures()}\n{END}{after}"
+def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [headings, ["---"] * len(headings), *rows]
+    return "\n".join("| " + " | ".join(line) + " |" for line in lines)
+
+
+def format_speedup(speedup: float) -> str:
+    """Return a speedup with one decimal, and a remark if it is too small to be useful."""
+    if round(speedup, 1) < 1:
+        return f"{speedup:.1f}× (slower)"
+    if speedup < MIN_USEFUL_SPEEDUP:
+        return "no gain"
+    return f"{speedup:.1f}×"
+
+
+def speedup_sentence() -> str:
+    """Return the sentence that states the speedup of two, four and eight equal machines."""
+    gpt = load("speedup")["speedups"]["gpt"]
+    two, four, eight = (format_speedup(statistics.fmean(gpt[fleet])) for fleet in ("1, 1", "four at 1", "eight at 1"))
+    return (
+        f"In a simulation with 100 Mbit/s connections and the traffic of a 124M-parameter model, **two machines reach\n"
+        f"the same test loss {two} as fast as one, four machines {four}, and eight machines {eight}**."
+    )
+
+
+def speedup_by_fleet() -> str:
+    """Return a table of the speedup for each mix of machines and each workload."""
+    speedups = load("speedup")["speedups"]
+    workloads = {"gpt": "GPT pretraining", "lora": "LoRA fine-tuning", "cifar10": "ResNet on CIFAR-10"}
+    rows = []
+    for fleet, label in FLEET_LABELS.items():
+        measured = [speedups[workload][fleet] for workload in workloads]
+        rows.append([label, *(format_speedup(statistics.fmean(seeds)) if seeds else "–" for seeds in measured)])
+    return markdown_table(["Machines", *workloads.values()], rows)
+
+
+def speedup_by_bandwidth() -> str:
+    """Return a table of how much sooner the workers reach a single machine's final loss, by size and bandwidth."""
+    runs = load("real_sizes_grid")["known"]
+    end_s, level = runs["alone"]["curve"][-1]
+    speedups = {}
+    for key, run in runs.items():
+        if key != "alone":
+            machines, parameters, link = ast.literal_eval(key)
+            mbit = int(link.rpartition("=")[2].removesuffix("mbit"))
+            reached_s = time_to_loss(run["curve"], level)
+            speedups[parameters, machines, mbit] = format_speedup(end_s / reached_s) if reached_s else "no gain"
+    rates = sorted({mbit for _, _, mbit in speedups})
+    rows = []
+    for parameters, machines in sorted({key[:2] for key in speedups}):
+        size = f"{parameters / 1e9:.0f}B" if parameters >= 1e9 else f"{parameters / 1e6:.0f}M"
+        rows.append([size, str(machines), *(speedups.get((parameters, machines, mbit), "–") for mbit in rates)])
+    return markdown_table(["Trainable parameters", "Machines", *(f"{mbit} Mbit/s" for mbit in rates)], rows)
+
+
+def systems() -> str:
+    """Return a table that compares the systems, each with its best settings."""
+    labels = {
+        "LOSCAR": "LOSCAR",
+        "torchft's Streaming DiLoCo, tuned": "Streaming DiLoCo (torchft)",
+        "hivemind, tuned": "Hivemind",
+        "torchft's DiLoCo, every 100 steps": "DiLoCo (torchft)",
+        "Local SGD, every 100 steps": "Local SGD",
+        "one machine alone": "Single machine",
+        "forgather, every 100 steps": "forgather",
+        "GradientMail, as its README says": "GradientMail",
+        "gradients averaged at every step": "Gradient averaging at every step (as in DDP)",
+    }
+    recorded = {name: cells for name, *cells in load("race")["table"]["rows"]}
+    rows = []
+    for name, label in labels.items():
+        loss, seconds, _, sent, *_ = recorded[name]
+        rows.append([label, loss, "–" if name == "one machine alone" else seconds, sent])
+    return markdown_table(
+        ["System", "Final test loss", "Time to single-machine loss (s)", "Sent per machine (MB)"], rows
+    )
 
 
 def verdicts() -> str:
@@ -180,7 +254,17 @@ def result_table(name: str) -> str:
         name: NAME for the main table of a result, or NAME.TABLE for an additional one. An optional " COLUMN=VALUE"
             suffix filters the rows.
     """
-    generators = {"headlines": headlines, "verdicts": verdicts, "dates": dates, "tried": fault_summary}
+    generators = {
+        "headlines": headlines,
+        "verdicts": verdicts,
+        "dates": dates,
+        "tried": fault_summary,
+        "basics": basics,
+        "speedup_sentence": speedup_sentence,
+        "speedup_by_fleet": speedup_by_fleet,
+        "speedup_by_bandwidth": speedup_by_bandwidth,
+        "systems": systems,
+    }
     if name in generators:
         return generators[name]()
     name, _, condition = name.partition(" ")
@@ -191,8 +275,7 @@ def result_table(name: str) -> str:
     if condition:
         column, _, value = condition.partition("=")
         rows = [row for row in rows if row[headings.index(column)] == value]
-    lines = [headings, ["---"] * len(headings), *rows]
-    table = "\n".join("| " + " | ".join(line) + " |" for line in lines)
+    table = markdown_table(headings, rows)
     if table_name or not result["targets"]:
         return table
     return f"{table}\n\n{'The target is met.' if result['met'] else '**The target is missed.**'}"
@@ -216,9 +299,9 @@ def main() -> int:
         print(result_table(args.name))
         return 0
     check, stale = args.check, []
-    for page, update in ((README, updated), *((page, with_tables) for page in PAGES)):
+    for page in PAGES:
         text = page.read_text(encoding="utf-8")
-        new = update(text)
+        new = with_tables(text)
         if new != text and check:
             stale.append(page.name)
         elif new != text:

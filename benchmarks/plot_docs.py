@@ -1,9 +1,10 @@
-"""Draw the plots of the documentation from real executions of `loscar run` on this machine.
+"""Draw the plots of the documentation in docs/pictures/.
 
-    python benchmarks/plot_docs.py                  write all plots to docs/pictures/; about three minutes
-    python benchmarks/plot_docs.py --only timeline  write one plot
+    python benchmarks/plot_docs.py --recorded       redraw the charts of the recorded results; a few seconds
+    python benchmarks/plot_docs.py                  also draw the plots that need `loscar run`; about three minutes
+    python benchmarks/plot_docs.py --only timeline  draw one plot
 
-The plots are:
+The charts of the recorded results are defined in `_charts.py`. The other plots are:
 
     timeline.png     training thread activity and messages in flight, for LOSCAR and a blocking run
     losses.png       loss over time for overlapped, overwriting and blocking runs, at two densities
@@ -19,7 +20,7 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks import _bench, figures
+from benchmarks import _bench, _charts, figures
 from benchmarks.papers.paper import FIGURES, HEADINGS, MERGES
 from loscar_cli.run_dir.reader import RunData, load_run
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, rounds_to_cover_model, select
@@ -152,12 +153,12 @@ def paper(_: Path) -> Figure:
             ]
             axes.plot(*zip(*shown, strict=True), "o", color=plots.style(number)["color"])
         axes.plot([], [], "ok", label="the paper's values")
-        axes.set_title(str(setting), loc="left")
+        axes.set_title(f"a9a with {setting}", loc="left", fontsize=10, fontweight="bold")
         axes.set_xscale("log")
         axes.set_xticks([1, 2, 5, 10, 20], ["1", "2", "5", "10", "20"])
         axes.minorticks_off()
-        axes.set_xlabel("round")
-    panels[0].set_ylabel("training loss")
+        axes.set_xlabel("Round")
+    panels[0].set_ylabel("Training loss")
     plots.legend_above(figure)
     return figure
 
@@ -167,12 +168,17 @@ PLOTS = {"timeline": timeline, "losses": losses, "selection": selection, "paper"
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=PLOTS, help="draw only this plot")
+    parser.add_argument("--only", choices=[*_charts.CHARTS, *PLOTS], help="draw only this plot")
+    parser.add_argument("--recorded", action="store_true", help="draw only the charts of recorded results")
     parser.add_argument("--output", metavar="DIR", type=Path, default=_bench.PLOT_DIR, help="default: docs/pictures")
     arguments = parser.parse_args()
     arguments.output.mkdir(parents=True, exist_ok=True)
-    for name, draw in PLOTS.items():
+    for name in _charts.CHARTS:
         if arguments.only in (None, name):
+            print(_charts.draw(name, figures.load(name), arguments.output / _charts.file_name(name)))
+    for name, draw in PLOTS.items():
+        needs_run = name in ("timeline", "losses")
+        if arguments.only in (None, name) and not (needs_run and arguments.recorded):
             with tempfile.TemporaryDirectory(prefix="loscar-pictures-") as scratch:
                 print(plots.save(draw(Path(scratch)), arguments.output / f"{name}.png"))
     return 0

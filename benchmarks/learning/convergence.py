@@ -3,7 +3,7 @@
 Four simulated workers have non-IID data (dirichlet:0.3) and run a round every two steps (N = Q = 1), at density 0.05
 or 1. For CIFAR-10, a CNN of 0.11 M parameters replaces the task's much slower ResNet, and only the first 2,000 test
 images are used. Bytes are the payload that one worker sends, including indices. Target: the mean accuracy of int8
-over the seeds is not below the worst seed of float32. The script also writes `docs/pictures/convergence_TASK.png`.
+over the seeds is not below the worst seed of float32.
 
     python benchmarks/learning/convergence.py      digits, three seeds; two minutes on one core
     python benchmarks/learning/convergence.py --task cifar10 --seeds 0,1 --data-dir DIR      ten minutes
@@ -26,14 +26,11 @@ from loscar.tasks.cifar10 import Cifar10
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.selection.selectors import SelectionKind
-from loscar_lab.report import plots
 
 WORKERS, LOCAL, OVERLAP, BATCH, DENSITY, PARTITION = 4, 1, 1, 32, 0.05, "dirichlet:0.3"
 POINTS = 25
 TEST_IMAGES = 2000
-LEGEND_SPACE = 0.75
-"""Space for the legend below the curves, relative to their height."""
-# (selection, wire dtype) pairs. The plot has one panel for the dtypes and one for the selections.
+# (selection, wire dtype) pairs.
 DTYPE_CASES = [("sweep", dtype) for dtype in ("float32", "bfloat16", "float16", "int8")] + [("all", "int8")]
 SELECTION_CASES = [(selection, "float32") for selection in ("all", "random", "topk")]
 CASES = list(dict.fromkeys([("all", "float32"), ("all", "int8"), *DTYPE_CASES, *SELECTION_CASES]))
@@ -126,50 +123,11 @@ def late_loss(run: dict[str, Any]) -> float:
     return statistics.fmean(losses[-(-3 * len(losses) // 4) :])
 
 
-def draw(name: str, runs: list[dict[str, Any]], target: float) -> Path:
-    """Plot the loss against the payload sent, averaged over the seeds."""
-    from matplotlib.ticker import FuncFormatter, NullFormatter
-
-    figure = plots.new_figure(3.8)
-    panels = figure.subplots(1, 2, sharey=True)
-    values: list[float] = []
-    shared = [("all", "float32"), ("sweep", "float32")]
-    groups = {
-        "wire dtypes": [*shared, *(case for case in DTYPE_CASES if case not in shared)],
-        "selections, all with float32": [*shared, *(case for case in SELECTION_CASES if case not in shared)],
-    }
-    for axes, (title, group) in zip(panels, groups.items(), strict=True):
-        for number, case in enumerate(group):
-            curves = [r["curve"] for r in runs if (r["selection"], r["wire_dtype"]) == case]
-            if not curves:
-                continue
-            sent = [statistics.fmean(point[0] for point in points) / 1e6 for points in zip(*curves, strict=True)]
-            loss = [statistics.fmean(point[1] for point in points) for points in zip(*curves, strict=True)]
-            axes.plot(
-                sent, loss, label=", ".join(case) if group[2] == DTYPE_CASES[1] else case[0], **plots.style(number)
-            )
-            values += loss
-        axes.axhline(target, color="#555555", linewidth=0.9, linestyle=(0, (2, 2)), label=f"test loss {target:g}")
-        axes.set_xscale("log")
-        axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
-        axes.xaxis.set_minor_formatter(NullFormatter())
-        axes.set_xlabel("payload sent by one worker / MB")
-        axes.set_title(title, loc="left")
-    plots.loss_axis(panels[0], values, "test loss of the average")
-    for axes in panels:
-        lowest, highest = min(values), max(values)
-        # Leave space for the legend below the curves.
-        axes.set_ylim(lowest * (lowest / highest) ** LEGEND_SPACE, highest * 1.1)
-        axes.legend(loc="lower left", fontsize=8, handlelength=3.4)
-    return plots.save(figure, _bench.PLOT_DIR / f"convergence_{name}.png")
-
-
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--task", choices=tuple(SETTINGS), default="digits", help="default digits")
     parser.add_argument("--rounds", type=int, help="rounds of each run (default 400, cifar10 300)")
     parser.add_argument("--resume", action="store_true", help="skip the runs that are already recorded")
-    parser.add_argument("--no-plot", action="store_true", help="do not update the plot")
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
     rounds, target = SETTINGS[arguments.task]
@@ -222,8 +180,6 @@ def main() -> int:
         "seeds": seeds,
         "runs": runs,
     }
-    if not arguments.no_plot:
-        print(draw(arguments.task, runs, target), file=sys.stderr)
     return _bench.finish(name, arguments, result, headings, rows, targets)
 
 

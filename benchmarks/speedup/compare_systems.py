@@ -41,18 +41,18 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
+from benchmarks._charts import time_to_loss
 from benchmarks._netns import Network
 from benchmarks.speedup._gpt_worker import BATCH, new_model, next_token_loss, sample_windows, split
 from benchmarks.speedup._system_worker import WorkerSpec
 from benchmarks.speedup._systems import SYSTEMS, NodeInfo
-from benchmarks.speedup.loss_gain import TEST_WINDOWS, symbols, time_to_loss
+from benchmarks.speedup.loss_gain import TEST_WINDOWS, symbols
 from loscar_cli.options import parse_slowdowns
 from loscar_netem.link_spec import LinkSpec, parse_links
 
 STEP_S, LR, MARKS = 0.2, 1e-3, 10
 SLOWDOWN = "1,1,1,2"
 PORT, START_S = 41000, 0.5
-PLOT = _bench.PLOT_DIR / "race.png"
 HEADINGS = (
     "system",
     "test loss at the end",
@@ -285,20 +285,6 @@ def main() -> int:
     if scenario is None:
         recorded.append(scenario := {"settings": settings, "runs": {}})
     scenario["runs"] |= new_runs
-    if scenario is recorded[0]:
-        ended = {name: loss for name, loss in final_losses(scenario).items() if not SYSTEMS[name].joint}
-        worst = ended.get("alone", math.inf) + 0.1  # Higher curves would compress the others.
-        shown = [name for name in sorted(ended, key=ended.__getitem__) if ended[name] < worst]
-        best = {SYSTEMS[name].make: name for name in reversed(shown)}  # Best settings of each system.
-        curves = {
-            SYSTEMS[name].label: (
-                times(options.seconds),
-                np.mean([run["losses"] for run in scenario["runs"][name]], axis=0),
-            )
-            for name in shown
-            if best[SYSTEMS[name].make] == name
-        }
-        _bench.draw_losses(curves, "time / s", options.output.with_suffix(".png") if options.output else PLOT)
     tables = {"links": table_of_all(recorded)}
     for other in recorded:
         if other["settings"]["slowdown"] != recorded[0]["settings"]["slowdown"]:

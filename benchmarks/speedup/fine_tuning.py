@@ -31,12 +31,11 @@ from torch import nn
 
 import loscar
 from benchmarks import _bench
+from benchmarks._charts import time_to_loss
 from benchmarks._netns import Network
 from benchmarks.speedup._gpt_worker import lr_at, next_token_loss, sample_windows, split
 from benchmarks.speedup._systems import LOSCAR
 from benchmarks.speedup.language_model import pretrained, write_text
-from benchmarks.speedup.loss_gain import time_to_loss
-from loscar_lab.report import plots
 from loscar_netem.link_spec import parse_links
 
 KINDS = {
@@ -46,7 +45,6 @@ KINDS = {
 """Settings for each kind of fine-tuning."""
 SLOWDOWN, PORT, TEST_WINDOWS, MARKS = 2, 41000, 32, 5
 """Slowdown of the last machine, server port, number of test windows, and number of evaluations."""
-PLOT = _bench.PLOT_DIR / "fine-tuning.png"
 HEADINGS = ["trained", "machines", "total steps", "test loss", "s to baseline loss", "overrun steps, %"]
 
 
@@ -226,24 +224,9 @@ def main() -> int:
     return status
 
 
-def draw(runs: Sequence[dict[str, Any]], path: Path) -> None:
-    """Plot the test loss over time, with one panel per kind."""
-    figure, kinds = plots.new_figure(2.8), [kind for kind in KINDS if any(run["kind"] == kind for run in runs)]
-    for axes, kind in zip(figure.subplots(1, len(kinds), sharey=True, squeeze=False)[0], kinds, strict=True):
-        for number, run in enumerate(run for run in runs if run["kind"] == kind):
-            label = f"{run['team']} machine{'s' * (run['team'] > 1)}"
-            axes.plot(*zip(*run["curve"], strict=True), label=label, **plots.style(number))
-        axes.set_title(KINDS[kind]["what"])
-        axes.set_xlabel("time / s")
-        axes.legend()
-    figure.axes[0].set_ylabel("test loss")
-    plots.save(figure, path)
-
-
 def record(runs: list[dict[str, Any]], settings: dict[str, Any], options: argparse.Namespace) -> int:
     """Write and print the results so far, and return the exit status."""
     runs.sort(key=lambda run: (list(KINDS).index(run["kind"]), run["team"]))
-    draw(runs, options.output.with_suffix(".png") if options.output else PLOT)
     ends = {(run["kind"], run["team"]): run["curve"][-1][1] for run in runs}
     met = all(loss < ends[kind, 1] for (kind, size), loss in ends.items() if size > 1)
     target = _bench.Target("several machines are better than one", met, "exactly", True)

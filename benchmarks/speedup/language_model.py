@@ -74,7 +74,6 @@ DILOCO = 0.7, 0.9
 """Learning rate and momentum of the outer Nesterov step, as in arXiv 2311.08105."""
 PROMPTS = "import os\n", "class Node(", "def __init__(self", "for name in"
 """Prompts for the samples that are generated at the end."""
-PLOT = _bench.PLOT_DIR / "language-model.png"
 
 
 class Uint16Windows(WindowDataset):
@@ -269,15 +268,6 @@ def generate_samples(model: Any, tokenizer: ByteLevelBPETokenizer | Tokenizer, c
     return "\n\n".join(texts)
 
 
-def draw(systems: dict[str, dict[str, Any]], path: Path) -> None:
-    """Plot the test loss against the number of tokens."""
-    curves = {}
-    for system, metrics in systems.items():
-        tokens, losses = zip(*metrics["curve"], strict=True)
-        curves[system] = [count / 1e6 for count in tokens], losses
-    _bench.draw_losses(curves, "tokens of all workers / million", path)
-
-
 def parse_options() -> argparse.Namespace:
     parser = _bench.parser(__doc__)
     model_group = parser.add_mutually_exclusive_group()
@@ -345,8 +335,6 @@ def main() -> int:
         headings.append("cost")
     rows = [row[: len(headings)] for row in rows]
     text += generate_samples(model, tokenizer, network["context"])
-    if not options.pretrained:
-        draw(systems, options.output.with_suffix(".png") if options.output else PLOT)
     chosen = {name: value for name, value in vars(options).items() if name not in ("json", "output")}
     result = {"settings": chosen, "parameters": size, "ways": systems, "text": text}
     name = "language_model_pretrained" if options.pretrained else "language_model"

@@ -27,15 +27,14 @@ import statistics
 import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from benchmarks import _bench
+from benchmarks._charts import time_to_loss
 from benchmarks.speedup._gpt_worker import new_model
-from benchmarks.speedup.loss_gain import time_to_loss
 from benchmarks.speedup.loss_gain_simulated import EVAL_EVERY, Characters, Curve, simulated, step_times
 from loscar._runner.trainer import Trainer
 from loscar.tasks.partition import BatchIterator, partition
@@ -44,7 +43,6 @@ from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.server.config import ServerLimits
-from loscar_lab.report import plots
 from loscar_netem.link_spec import LinkSpec, parse_links
 
 STEP_S, SLOWDOWN = 0.2, 2
@@ -69,7 +67,6 @@ GRID = [
 """Number of machines, number of parameters, and link of each machine."""
 MIN_GAIN = 0.12
 """Target gain with the default options."""
-PLOT = _bench.PLOT_DIR / "real-sizes.png"
 
 
 def scaled_sizes(weight: float) -> TransferSizes:
@@ -198,20 +195,6 @@ def run_system(options: argparse.Namespace, system: str, seed: int) -> dict[str,
     return {"way": system, "seed": seed, **metrics}
 
 
-def draw(runs: Sequence[dict[str, Any]], options: argparse.Namespace, path: Path) -> None:
-    """Plot the test loss over time for each run of the first seed."""
-    figure = plots.new_figure(3.2)
-    axes = figure.subplots()
-    for run in sorted(runs, key=lambda run: list(SYSTEMS).index(run["way"])):
-        if run["seed"] == min(run["seed"] for run in runs):
-            times, losses = zip(*((t / 60, loss) for t, loss in run["curve"]), strict=True)
-            axes.plot(times, losses, label=SYSTEMS[run["way"]], **plots.style(list(SYSTEMS).index(run["way"])))
-    axes.set_xlabel(f"minutes; {options.machines} machines, links as for {options.params / 1e6:.0f} million parameters")
-    axes.set_ylabel("test loss")
-    axes.legend()
-    plots.save(figure, path)
-
-
 def comparison_table(by_system: Mapping[str, Sequence[dict[str, Any]]]) -> tuple[list[str], list[list[str]], float]:
     """Return the table's headings and rows, and LOSCAR's gain over one machine."""
     ends = {
@@ -296,7 +279,6 @@ def main() -> int:
         system: system_runs for system in SYSTEMS if (system_runs := [run for run in runs if run["way"] == system])
     }
     headings, rows, gain = comparison_table(by_system)
-    draw(runs, options, options.output.with_suffix(".png") if options.output else PLOT)
     target, result = _bench.Target("gain", gain, "at least", MIN_GAIN), {"settings": settings, "runs": runs}
     return _bench.finish("real_sizes", options, result, headings, rows, [target])
 

@@ -29,7 +29,6 @@ import time
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Sequence
 from dataclasses import asdict
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +39,7 @@ import uvloop
 from torch import nn
 
 from benchmarks import _bench
+from benchmarks._charts import time_to_loss
 from benchmarks.speedup._gpt_worker import MARKS, SYMBOLS, WorkerSpec, new_model, next_token_loss, sample_windows, split
 from loscar_core.units import read_duration
 from loscar_netem.link_spec import LinkSpec, parse_links
@@ -50,7 +50,6 @@ MIN_GAIN_FRACTION = 0.8
 """Fraction of the recorded gain that `--check` requires."""
 TEST_WINDOWS = 256
 """Number of text windows in the test set."""
-PLOT = _bench.PLOT_DIR / "gain.png"
 SETTINGS = ("workers", "seconds", "link", "step", "slow", "lr")
 """Options that must be equal for two gains to be comparable."""
 SHOWN_MARKS = (4, 8, MARKS)
@@ -210,14 +209,6 @@ def losses(directory: Path, options: argparse.Namespace, text: np.ndarray) -> di
     }
 
 
-def time_to_loss(curve: Sequence[tuple[float, float]], level: float) -> float | None:
-    """Return the interpolated time at which a curve of (seconds, loss) reaches `level`, or None if it never does."""
-    for (before_s, before), (after_s, after) in pairwise(curve):
-        if after <= level:
-            return before_s + (after_s - before_s) * max(0.0, before - level) / max(1e-9, before - after)
-    return None
-
-
 def summarize(
     trial: dict[str, Any], test_losses: dict[str, Any], options: argparse.Namespace, links: Sequence[LinkSpec]
 ) -> dict[str, dict[str, Any]]:
@@ -269,18 +260,6 @@ def cell(metric: str, metrics: Sequence[dict[str, Any]]) -> str:
     if isinstance(values[0], list):
         return "/".join(f"{statistics.fmean(each):.0f}" for each in zip(*values, strict=True))
     return _bench.spread(values, 3 if "loss after" in metric or "loss of" in metric else 1)
-
-
-def draw(runs: Sequence[dict[str, Any]], options: argparse.Namespace, path: Path) -> None:
-    """Plot the test losses over time."""
-    times = [(mark + 1) * options.seconds / MARKS for mark in range(MARKS)]
-    labels = {"alone": "one machine alone", "together": f"{options.workers} machines, average of their models"}
-    curves = {
-        label: (times, np.mean([run["losses"][group] for run in runs], axis=0))
-        for group, label in labels.items()
-        if all(run["losses"][group] for run in runs)
-    }
-    _bench.draw_losses(curves, "time / s", path)
 
 
 def gain_parser(doc: str | None, seeds: str) -> argparse.ArgumentParser:
@@ -359,7 +338,6 @@ def main() -> int:
     }
     if options.check:
         options.output = options.output or Path(tempfile.gettempdir()) / "gain.json"
-    draw(runs, options, options.output.with_suffix(".png") if options.output else PLOT)
     transfer = f"plain TCP transfer: {1000 * round_trip_s:.1f} ms, {8e-6 * rate:.1f} Mbit/s"
     return _bench.finish("gain", options, result, headings, rows, targets, transfer)
 

@@ -25,8 +25,9 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
+from benchmarks._charts import time_to_loss
 from benchmarks.speedup._gpt_worker import lr_at, new_model, sample_windows, split
-from benchmarks.speedup.loss_gain import MIN_GAIN_FRACTION, gain_parser, symbols, time_to_loss
+from benchmarks.speedup.loss_gain import MIN_GAIN_FRACTION, gain_parser, symbols
 from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.protocol.config import RunConfig
 from loscar_core.units import read_duration

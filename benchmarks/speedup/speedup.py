@@ -52,11 +52,9 @@ from loscar.tasks.models import ResNet
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_lab.report import plots
 
 STEP_S = 0.2
 LINK = "rtt=50ms,rate=100mbit"
-CHART = _bench.PLOT_DIR / "speedup.png"
 
 FLEETS = {
     "1, 0.1": Fleet((1, 0.1)),
@@ -323,26 +321,6 @@ def baseline_table(losses: dict[str, float]) -> dict[str, list]:
     return {"headings": ["task", *(f"{length:g}× steps, {factor:g}× rate" for length, factor in setups)], "rows": rows}
 
 
-def draw(losses: dict[str, float], path: Path) -> None:
-    """Draw the GPT's speedups as bars, with the range over the seeds."""
-    fleets = [fleet for fleet in FLEETS if speedups(losses, "gpt", "loscar", fleet)]
-    figure = plots.new_figure(3.4)
-    axes = figure.subplots()
-    for row, fleet in enumerate(fleets):
-        values = speedups(losses, "gpt", "loscar", fleet)
-        mean = statistics.fmean(values)
-        axes.barh(row, mean, 0.6, xerr=[[mean - min(values)], [max(values) - mean]], color=plots.style(0)["color"])
-        axes.annotate(f"{mean:.2f}×", (max(values), row), (4, 0), textcoords="offset points", va="center")
-    axes.axvline(1, color="black", linewidth=1, linestyle="--")
-    axes.set_yticks(range(len(fleets)), fleets)
-    axes.invert_yaxis()
-    axes.margins(x=0.1)
-    axes.grid(axis="y", visible=False)
-    axes.set_ylabel("relative speeds of the machines")
-    axes.set_xlabel("speedup over the fastest machine alone (dashed)")
-    plots.save(figure, path)
-
-
 def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--tasks", default=",".join(WORKLOADS), help="default: %(default)s")
@@ -374,7 +352,6 @@ def main() -> int:
         task: {fleet: [round(value, 3) for value in speedups(losses, task, "loscar", fleet)] for fleet in FLEETS}
         for task in WORKLOADS
     }
-    draw(losses, options.output.with_suffix(".png") if options.output else CHART)
     result = {"losses": losses, "speedups": measured, "tables": tables}
     return _bench.finish("speedup", options, result, tables["gpt"]["headings"], tables["gpt"]["rows"], targets)
 

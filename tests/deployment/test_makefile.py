@@ -43,5 +43,5 @@ def test_pytorch_index_depends_on_the_platform(
         assert index_option.strip() == expected
 
 
-def test_quickstart_names_the_cpu_index() -> None:
-    assert CPU_BUILDS in (ROOT / "docs" / "quickstart.md").read_text(encoding="utf-8")
+def test_installation_page_names_the_cpu_index() -> None:
+    assert CPU_BUILDS in (ROOT / "docs" / "installation.md").read_text(encoding="utf-8")

@@ -48,8 +48,7 @@ def test_generated_reference_is_up_to_date() -> None:
 
 
 def test_the_figures_are_those_of_the_results() -> None:
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert text == figures.updated(text), "run python benchmarks/figures.py"
+    assert {ROOT / "README.md", ROOT / "benchmarks" / "RESULTS.md"} <= set(figures.PAGES)
     for page in figures.PAGES:
         text = page.read_text(encoding="utf-8")
         assert text == figures.with_tables(text), "run python benchmarks/figures.py"
@@ -69,14 +68,14 @@ def test_the_readme_shows_the_loop_of_the_docstring() -> None:
 @pytest.mark.parametrize(
     ("page", "not_ours"),
     # densities; nothing; another system's measurements
-    [("guides/tuning", {"0.001"}), ("development/design", set()), ("others", {"3.585", "3.601"})],
+    [("guides/tuning", {"0.001"}), ("development/design", set()), ("concepts/comparison", {"3.585", "3.601"})],
 )
 def test_the_figures_that_are_quoted_are_those_of_the_measurements(page: str, not_ours: set[str]) -> None:
-    measured = (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+    measured = (ROOT / "benchmarks" / "RESULTS.md").read_text(encoding="utf-8")
     quoted = set(re.findall(r"\b\d\.\d{3,4}\b", (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")))
     assert len(quoted) > 8
     for figure in quoted - not_ours:
-        assert figure in measured, f"docs/{page}.md says {figure}, docs/results.md does not"
+        assert figure in measured, f"docs/{page}.md says {figure}, benchmarks/RESULTS.md does not"
 
 
 @pytest.mark.parametrize(
@@ -93,12 +92,12 @@ def test_quoted_code_matches_the_file_linked_before_it(page: str) -> None:
         assert any(textwrap.indent(body, " " * depth) in source for depth in (0, 4, 8)), f"not in {link}:\n{body}"
 
 
-def test_the_first_answers_of_the_results_are_in_the_tables() -> None:
-    text = (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
-    answers, _, tables = text.partition("## How it was measured")
-    quoted = re.findall(r"\b\d\.\d{3}\b", answers.rpartition("<!-- end of table -->")[2])
+def test_losses_in_the_benchmark_summary_are_in_the_full_results() -> None:
+    summary = (ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8")
+    results = (ROOT / "benchmarks" / "RESULTS.md").read_text(encoding="utf-8")
+    quoted = re.findall(r"\b\d\.\d{3}\b", summary)
     assert quoted
-    assert [figure for figure in quoted if figure not in tables] == []
+    assert [figure for figure in quoted if figure not in results] == []
 
 
 # --- links --------------------------------------------------------------------------------------------------

@@ -58,8 +58,7 @@ class Wait:
 
 LISTENS = "listening on"
 HERE = {"127.0.0.1:50051": "127.0.0.1:{port}"}
-SERVER = {"0.0.0.0:50051": "127.0.0.1:{port}", "0.0.0.0:8080": "127.0.0.1:0", "--duration 10m": "--rounds 4"}
-SERVER["--min-workers 3"] = "--min-workers 1"
+SERVER = {"0.0.0.0:50051": "127.0.0.1:{port}", "0.0.0.0:8080": "127.0.0.1:0", "--duration 30s": "--duration 3s"}
 SAVED = (
     "loscar server --listen 127.0.0.1:50051 --run-name mine --min-workers 2 --duration 10m "
     "--checkpoint-dir checkpoints --checkpoint-every 30s"
@@ -74,20 +73,16 @@ SAVED_FILES = {"spirals.py": "class Spirals", "elastic.py": "class Elastic"}
 SCENARIOS = {
     "quickstart": (
         Step(
-            "loscar server --listen 0.0.0.0:50051 --run-name first-run --min-workers 3 --duration 10m --linger 30m "
-            "--checkpoint-dir checkpoints --dashboard 0.0.0.0:8080",
+            "loscar server --listen 0.0.0.0:50051 --min-workers 2 --duration 30s --linger 30m --dashboard 0.0.0.0:8080",
             SERVER,
             more="--advertise 127.0.0.1",
-            says="To create or revoke join URLs",
+            says="in your own training loop",
             stop=signal.SIGTERM,
         ),
-        Step(
-            "loscar worker --join TICKET --task digits --save-model model.safetensors --checkpoint first.state",
-            {"TICKET": "$LOSCAR_JOIN"},
-        ),
-        Step("loscar doctor --task digits"),
+        Step("loscar worker -- python train.py", behind=True),
+        Step("loscar worker -- python train.py"),
+        Step("loscar doctor"),
         Step("loscar fetch --output fetched.safetensors"),
-        Step("loscar evaluate --task digits model.safetensors"),
     ),
     "resuming": (
         Step(SAVED, HERE | SOON, says=LISTENS),
@@ -176,4 +171,5 @@ def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
     for step, process in reversed(background):
         if step.stop is not None:
             process.signal(step.stop)
+        if step.stop is not None or step.behind:
             finish(step, process)

@@ -288,9 +288,9 @@ README = Path(__file__).resolve().parents[2] / "README.md"
 
 def run_readme_loop(server: Server, model: nn.Module, name: str, count: int) -> None:
     """Execute the README's training loop with a loader of `count` batches."""
-    text = README.read_text(encoding="utf-8").partition("## Your own training")[2]
+    text = README.read_text(encoding="utf-8").partition("## Use LOSCAR in your training loop")[2]
     code = text.partition("```python\n")[2].partition("```")[0]
-    assert "server:50051" in code
+    assert "loscar://..." in code
     tokens = torch.arange(4 * count) % 12
     names = {
         "model": model,
@@ -298,7 +298,7 @@ def run_readme_loop(server: Server, model: nn.Module, name: str, count: int) -> 
         "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
         "loader": DataLoader(TensorDataset(tokens, (tokens + 1) % 12), batch_size=4),
     }
-    exec(code.replace('"server:50051", model', f'"{server.address}", model, name="{name}"'), names)
+    exec(code.replace('"loscar://...", model', f'"{server.address}", model, name="{name}"'), names)
 
 
 @pytest.mark.parametrize("end", ["--rounds 20", "--duration 1h", "--max-steps 1000"])

@@ -1,11 +1,16 @@
 """Train one model on many heterogeneous machines over slow and unreliable connections.
 
     import loscar
-    with loscar.join("server:50051", model) as session:
+
+    with loscar.join("loscar://...", model) as session:
         for x, y in loader:
-            loss = loss_fn(model(x), y); loss.backward(); optimizer.step(); optimizer.zero_grad()
+            loss = loss_fn(model(x), y)
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
             session.step(loss=loss)
-            if session.finished: break
+            if session.finished:
+                break
 
 Importing this package is fast. PyTorch and gRPC are imported only when a name that needs them is first used.
 """

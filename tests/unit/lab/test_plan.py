@@ -305,7 +305,7 @@ def test_invalid_values_are_rejected_without_traceback(
 
 @pytest.mark.slow
 def test_documented_examples_match_output(capsys: pytest.CaptureFixture[str]) -> None:
-    page = (ROOT / "docs" / "plan.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "speedup.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```console\n\$ (loscar plan [^\n]*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert blocks
     for command, shown in blocks:

@@ -1,4 +1,4 @@
-"""Follows docs/home.md with a tiny model and two workers, one of which is killed and restarted."""
+"""Follows docs/tutorial-lora.md with a tiny model and two workers, one of which is killed and restarted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from audited_workers import free_address
 from doc_pages import ROOT, fences
 from processes import Process, Processes, wait_until
 
-PAGE = ROOT / "docs" / "home.md"
+PAGE = ROOT / "docs" / "tutorial-lora.md"
 WORKER_S = 200.0
 
 
@@ -56,7 +56,7 @@ def test_documented_steps_produce_a_model_that_generates_text(processes: Process
     assert stop.wait() == 0, stop.err
     for worker in (anna, restarted):
         assert worker.wait(WORKER_S) == 0, worker.err
-    fetch = "loscar fetch --config-from anna --output gardener"
+    fetch = "loscar fetch --config-from anna --output adapter"
     assert fetch in text
     fetched = processes.line(fetch, cwd=tmp_path, LOSCAR_JOIN=join_url[0])
     assert fetched.wait() == 0, fetched.err

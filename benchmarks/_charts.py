@@ -1,0 +1,222 @@
+"""Charts of benchmark results, and the style that they share.
+
+Each chart is a function of one result record, so it can be redrawn without running the benchmark. LOSCAR is always
+blue and the single machine is always gray.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from loscar_lab.report import plots
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+Curve = Sequence[Sequence[float]]
+"""Pairs of an x value and a test loss."""
+Result = dict[str, Any]
+
+GRAY = "#777777"
+LOSCAR: dict[str, Any] = {"color": plots.BLUE, "linewidth": 2.4, "zorder": 3}
+LOSCAR_VARIANT: dict[str, Any] = {"color": plots.BLUE, "linewidth": 1.3, "linestyle": "--"}
+SINGLE_MACHINE: dict[str, Any] = {"color": GRAY, "linewidth": 2.4, "label": "Single machine"}
+STREAMING_DILOCO: dict[str, Any] = {"color": plots.VERMILLION, "linewidth": 1.3, "linestyle": "-."}
+DILOCO: dict[str, Any] = {"color": plots.GREEN, "linewidth": 1.3, "linestyle": ":"}
+OTHER_SYSTEM: dict[str, Any] = {"color": plots.ORANGE, "linewidth": 1.3, "linestyle": "--"}
+
+FLEET_LABELS = {
+    "eight at 1": "8 equal machines",
+    "four at 1": "4 equal machines",
+    "1, 1": "2 equal machines",
+    "1, 0.5": "1 fast + 1 at half speed",
+    "1, 0.25, 0.1, 0.1": "1 fast + 3 that are 4–10× slower",
+    "1 and ten at 0.1": "1 fast + 10 that are 10× slower",
+    "1, 0.1": "1 fast + 1 that is 10× slower",
+}
+"""The fleets of the speedup benchmark that the documentation shows, by their keys in the result."""
+
+
+def time_to_loss(curve: Curve, level: float) -> float | None:
+    """Return the interpolated time at which a curve of (seconds, loss) reaches `level`, or None if it never does."""
+    for (before_s, before), (after_s, after) in pairwise(curve):
+        if after <= level:
+            return before_s + (after_s - before_s) * max(0.0, before - level) / max(1e-9, before - after)
+    return None
+
+
+def mean_curve(curves: Sequence[Curve]) -> Curve:
+    """Return the pointwise mean of the curves of several seeds."""
+    return [[statistics.fmean(values) for values in zip(*points, strict=True)] for points in zip(*curves, strict=False)]
+
+
+def timed_curve(losses: Sequence[float], seconds: float) -> Curve:
+    """Return the curve of losses that were measured at equal intervals during a run of `seconds`."""
+    return [(seconds * number / len(losses), loss) for number, loss in enumerate(losses, 1)]
+
+
+def plot_curve(axes: Axes, curve: Curve, style: dict[str, Any], **overrides: Any) -> None:
+    axes.plot(*zip(*curve, strict=True), **(style | overrides))
+
+
+def label_axes(axes: Axes, title: str, x_label: str = "Training time (s)") -> None:
+    """Add the title, the axis labels and the legend of a loss chart."""
+    axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
+    axes.set_xlabel(x_label)
+    axes.set_ylabel("Test loss (lower is better)")
+    axes.legend(loc="upper right")
+
+
+def mark_time_saved(axes: Axes, curve: Curve, baseline: Curve) -> None:
+    """Mark the point at which `curve` reaches the final loss of `baseline`, if it does."""
+    end_s, level = baseline[-1]
+    reached_s = time_to_loss(curve, level)
+    if reached_s is None:
+        return
+    axes.plot([reached_s, end_s], [level, level], "o-", color="black", linewidth=0.8, zorder=4)
+    text = f"Same loss after {reached_s:.0f} s\ninstead of {end_s:.0f} s"
+    axes.annotate(text, (reached_s, level), (-8, -4), textcoords="offset points", ha="right", va="top")
+
+
+def speedup(result: Result) -> Figure:
+    """Draw the GPT's speedups as bars, averaged over the seeds."""
+    measured = result["speedups"]["gpt"]
+    fleets = [fleet for fleet in FLEET_LABELS if measured[fleet]]
+    figure = plots.new_figure(2.7)
+    axes = figure.subplots()
+    for row, fleet in enumerate(fleets):
+        values = measured[fleet]
+        mean = statistics.fmean(values)
+        axes.barh(row, mean, 0.65, color=plots.BLUE)
+        axes.annotate(f"{mean:.1f}×", (mean, row), (4, 0), textcoords="offset points", va="center", fontweight="bold")
+    axes.barh(len(fleets), 1, 0.65, color=GRAY)
+    axes.annotate("baseline", (1, len(fleets)), (4, 0), textcoords="offset points", va="center")
+    axes.axvline(1, color=GRAY, linewidth=1, linestyle="--")
+    axes.set_yticks(range(len(fleets) + 1), [*(FLEET_LABELS[fleet] for fleet in fleets), "Single fast machine"])
+    axes.invert_yaxis()
+    axes.margins(x=0.1)
+    axes.grid(False)
+    axes.set_title("LOSCAR gains most from machines of similar speed", loc="left", fontsize=10, fontweight="bold")
+    axes.set_xlabel("Speedup to the same test loss (×, higher is better)")
+    return figure
+
+
+def race(result: Result) -> Figure:
+    """Draw LOSCAR and the three best other systems in the first scenario, averaged over the seeds."""
+    scenario = result["races"][0]
+    curves = {
+        name: mean_curve([timed_curve(run["losses"], scenario["settings"]["seconds"]) for run in runs])
+        for name, runs in scenario["runs"].items()
+        if runs
+    }
+    styles = {
+        "loscar": LOSCAR | {"label": "LOSCAR"},
+        "diloco-streaming": STREAMING_DILOCO | {"label": "Streaming DiLoCo (torchft)"},
+        "diloco": DILOCO | {"label": "DiLoCo (torchft)"},
+        "hivemind-tuned": OTHER_SYSTEM | {"label": "Hivemind"},
+        "alone": SINGLE_MACHINE,
+    }
+    figure = plots.new_figure(3.4)
+    axes = figure.subplots()
+    for name, style in styles.items():
+        if name in curves:
+            plot_curve(axes, curves[name], style)
+    if "loscar" in curves and "alone" in curves:
+        mark_time_saved(axes, curves["loscar"], curves["alone"])
+    label_axes(axes, "LOSCAR and other systems on four machines")
+    return figure
+
+
+def real_sizes(result: Result) -> Figure:
+    """Draw the simulation with the traffic of a large model, averaged over the seeds."""
+    styles = {
+        "agreement": LOSCAR | {"label": "LOSCAR"},
+        "mean": LOSCAR_VARIANT | {"label": "LOSCAR with a plain mean"},
+        "streaming": STREAMING_DILOCO | {"label": "Streaming DiLoCo"},
+        "diloco": DILOCO | {"label": "DiLoCo"},
+        "alone": SINGLE_MACHINE,
+    }
+    curves = {name: mean_curve([run["curve"] for run in result["runs"] if run["way"] == name]) for name in styles}
+    figure = plots.new_figure(3.6)
+    axes = figure.subplots()
+    for name, curve in curves.items():
+        if curve:
+            plot_curve(axes, curve, styles[name])
+    if curves["alone"]:
+        mark_time_saved(axes, curves["agreement"], curves["alone"])
+    settings = result["settings"]
+    label_axes(axes, f"{settings['machines']} machines with the traffic of {settings['params'] / 1e6:.0f}M parameters")
+    return figure
+
+
+def gain(result: Result) -> Figure:
+    """Draw the workers and the single machine of the benchmark with emulated links."""
+    settings = result["settings"]
+    together, alone = (
+        mean_curve([timed_curve(run["losses"][group] or [], settings["seconds"]) for run in result["runs"]])
+        for group in ("together", "alone")
+    )
+    figure = plots.new_figure(3.0)
+    axes = figure.subplots()
+    plot_curve(axes, together, LOSCAR, label="LOSCAR")
+    if alone:
+        plot_curve(axes, alone, SINGLE_MACHINE)
+        mark_time_saved(axes, together, alone)
+    label_axes(axes, f"{settings['workers']} workers and a single machine")
+    return figure
+
+
+def fine_tuning(result: Result) -> Figure:
+    """Draw one panel for LoRA and one for full fine-tuning."""
+    titles = {"lora": "GPT-2, LoRA fine-tuning", "all": "GPT-2, full fine-tuning"}
+    styles = {
+        4: LOSCAR | {"label": "LOSCAR, 4 machines"},
+        2: LOSCAR_VARIANT | {"label": "LOSCAR, 2 machines"},
+        1: SINGLE_MACHINE,
+    }
+    kinds = [kind for kind in titles if any(run["kind"] == kind for run in result["runs"])]
+    figure = plots.new_figure(3.2)
+    for axes, kind in zip(figure.subplots(1, len(kinds), squeeze=False)[0], kinds, strict=True):
+        curves = {run["team"]: run["curve"] for run in result["runs"] if run["kind"] == kind}
+        for machines, style in styles.items():
+            if machines in curves:
+                plot_curve(axes, curves[machines], style)
+        if 1 in curves and 4 in curves:
+            mark_time_saved(axes, curves[4], curves[1])
+        axes.margins(y=0.22)
+        label_axes(axes, titles[kind])
+    return figure
+
+
+def language_model(result: Result) -> Figure:
+    """Draw the test loss against the number of tokens, with the traffic of each system in the legend."""
+    styles = {"LOSCAR": LOSCAR, "DiLoCo": DILOCO}
+    figure = plots.new_figure(3.0)
+    axes = figure.subplots()
+    for system, metrics in result["ways"].items():
+        curve = [(tokens / 1e6, loss) for tokens, loss in metrics["curve"]]
+        label = f"{system[0].upper()}{system[1:]}: {metrics['traffic_bytes'] / 1e6:,.0f} MB of traffic"
+        plot_curve(axes, curve, styles.get(system, OTHER_SYSTEM), label=label)
+    label_axes(axes, "Test loss and traffic for the same number of tokens", "Tokens of all workers (millions)")
+    return figure
+
+
+CHARTS: dict[str, Callable[[Result], Figure]] = {
+    chart.__name__: chart for chart in (speedup, race, real_sizes, gain, fine_tuning, language_model)
+}
+"""The chart of each result that has one, by the name of the result."""
+
+
+def file_name(name: str) -> str:
+    """Return the name of a chart's image in docs/pictures."""
+    return f"{name.replace('_', '-')}.png"
+
+
+def draw(name: str, result: Result, path: Path) -> Path:
+    """Write the chart of a result to `path`, and return `path`."""
+    return plots.save(CHARTS[name](result), path)
