@@ -148,6 +148,8 @@ def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
     guide = ROOT / "docs" / "guides" / "experiments.md"
     for file, marker in SAVED_FILES.items():
         (folder / file).write_text(next(body for _, body in fences(guide) if marker in body))
+    _, training_script = next(fences(ROOT / "docs" / "quickstart.md"))
+    (folder / "train.py").write_text(training_script)
     shown = {line for page in PAGES for line in shown_commands(page)}
     background: list[tuple[Step, Process]] = []
     for step in SCENARIOS[name]:
