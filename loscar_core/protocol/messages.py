@@ -239,6 +239,7 @@ class WorkerReport:
         rtt_s: Round-trip time of the last heartbeat, or None before the first reply.
         done: Whether the worker has stopped training and is waiting for the run to end.
         overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
+        device: Device that holds the model, for display: "cpu" or the name of a GPU. Empty if unknown.
     """
 
     steps: int = 0
@@ -253,6 +254,7 @@ class WorkerReport:
     rtt_s: float | None = None
     done: bool = False
     overhead_s: float = 0.0
+    device: str = ""
 
 
 @dataclass(frozen=True, slots=True)

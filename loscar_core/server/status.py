@@ -49,7 +49,7 @@ def status_field(default: T, text: str, heading: str = "") -> T:
 class MemberStatus:
     """Status of one worker.
 
-    Values that the worker measures are from its last heartbeat. A narrow table omits the last columns first.
+    Values that the worker measures are from its last heartbeat. Tables show the columns in this order.
     """
 
     name: str = status_field("", "Name of the worker, unique in the run.")
@@ -58,6 +58,9 @@ class MemberStatus:
         "",
         "One of joining, active, suspended, straggler, or quarantined (its updates are discarded as too large).",
         "state",
+    )
+    device: str = status_field(
+        "", "Device that holds the worker's model: cpu or the name of a GPU; empty if unknown.", "device"
     )
     steps: int = status_field(0, "Number of optimizer steps taken.", "steps")
     steps_per_second: float | None = status_field(

@@ -30,7 +30,7 @@ BROWSER_FLAGS = [
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
 ]
 """Chromium flags that allow running as root and disable background network access."""
-SIZES = {"desktop": {"width": 1280, "height": 900}, "phone": {"width": 360, "height": 740}}
+SIZES = {"desktop": {"width": 1280, "height": 800}, "phone": {"width": 360, "height": 740}}
 HEADLINE_VALUES = "#headline dd"
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
@@ -118,8 +118,10 @@ def open_url(browser: Any, activity: PageActivity) -> Iterator[OpenUrl]:
 
 
 def open_dashboard(open_url: OpenUrl, run: DashboardRun, size: str = "desktop", **options: Any) -> Any:
-    """Open the run's dashboard and wait until it shows both workers."""
+    """Open the run's dashboard, expand the protocol details and wait until it shows both workers."""
     page = open_url(f"{run.url}#token={TOKEN}", size, **options)
+    playwright.expect(page.locator("#page")).to_be_visible()
+    page.locator("#protocol").evaluate("details => details.open = true")
     for name in ("w0", "w1"):
         timeline = page.locator(".timeline", has=page.get_by_role("heading", name=name, exact=True))
         playwright.expect(timeline).to_contain_text("computing")
@@ -132,6 +134,37 @@ def tile(page: Any, name: str) -> str:
     return text
 
 
+# --- Summary ---
+
+
+def test_first_screen_shows_summary_and_hides_protocol_details(run: DashboardRun, open_url: OpenUrl) -> None:
+    page = open_url(f"{run.url}#token={TOKEN}")
+    playwright.expect(page.locator("#workers td[data-label=device]")).to_have_text(["cpu", "cpu"])
+    headings = ["progress", "time left", "loss", "total steps/s", "traffic", "workers"]
+    playwright.expect(page.locator("#headline dt")).to_have_text(headings)
+    playwright.expect(page.locator("#loss polyline")).to_have_count(2)
+    for section in ("#headline", "#loss", "#traffic", "#workers"):
+        playwright.expect(page.locator(section)).to_be_in_viewport(ratio=1)
+    details = [page.get_by_text(name, exact=True).first for name in ("term", "N", "Q", "deadline")]
+    assert not any(detail.is_visible() for detail in details)
+    page.get_by_text("Protocol details").click()
+    assert all(detail.is_visible() for detail in details)
+
+
+def test_page_warns_about_lost_progress(processes: Processes, open_url: OpenUrl) -> None:
+    server, url = serve(processes, "--min-workers", "2", "--recovery-timeout", "10s", "--linger", "5m")
+    own_run = DashboardRun(server, url, processes)
+    workers = [own_run.join(name) for name in ("w0", "w1")]
+    page = open_dashboard(open_url, own_run)
+    warning = page.locator("#lost-progress")
+    assert warning.is_hidden()
+    workers[1].signal(signal.SIGSTOP)  # The final round cannot finish before the worker is killed.
+    assert processes.loscar("stop", "--server", server.address, "--token", TOKEN).wait() == 0
+    workers[1].signal(signal.SIGKILL)
+    playwright.expect(warning).to_contain_text("the final model lacks the last progress of worker w1")
+    playwright.expect(warning).to_be_in_viewport()
+
+
 # --- Events of a run ---
 
 
@@ -139,26 +172,26 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
     """The open page shows the worker's arrival, and then its departure with the reason, without a reload."""
     page = open_dashboard(open_url, run)
     assert page.url == run.url, "the token must be removed from the URL"
-    assert page.title().startswith("running · round ")
-    assert tile(page, "phase") == "running"
+    assert page.title() == "running · LOSCAR"
+    assert page.locator("#phase").inner_text().startswith("running · ")
     assert tile(page, "term") == "1"
     victim = run.join("victim")
     timeline = page.locator(".timeline", has=page.get_by_role("heading", name="victim", exact=True))
     events = page.locator("#events li")
-    playwright.expect(events.filter(has_text="victim joined at slot")).to_have_count(1)
+    playwright.expect(events.filter(has_text="victim joined")).to_have_count(1)
     playwright.expect(timeline).to_contain_text("computing")
-    playwright.expect(page.locator("#links tbody tr", has_text="victim")).to_have_count(1)
-    active = int(tile(page, "members").split()[0])
+    playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(1)
+    active = int(tile(page, "workers").split()[0])
     victim.signal(signal.SIGKILL)
     left = events.filter(has_text="victim left")
     playwright.expect(left).to_have_count(1)
     playwright.expect(left).to_contain_text("the connection broke, or the process died")
     playwright.expect(left).to_contain_text("stream-closed")
     playwright.expect(timeline).to_contain_text("stream-closed")
-    playwright.expect(page.locator("#links tbody tr", has_text="victim")).to_have_count(0)
+    playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(0)
     playwright.expect(page.locator("#loss li", has_text="victim")).to_contain_text("(left)")
     playwright.expect(page.locator("#announce")).to_contain_text("victim left")
-    assert int(tile(page, "members").split()[0]) == active - 1
+    assert int(tile(page, "workers").split()[0]) == active - 1
     before = int(tile(page, "round").replace(",", ""))
     wait_until(lambda: int(tile(page, "round").replace(",", "")) > before, "the page shows a later round")
     assert activity.errors == []
@@ -170,16 +203,16 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
 def test_page_reports_a_lost_server_and_reconnects(processes: Processes, open_url: OpenUrl) -> None:
     server, url = serve(processes, "--min-workers", "2")
     page = open_url(f"{url}#token={TOKEN}")
-    playwright.expect(page.locator("#no-timelines")).to_be_visible()
+    playwright.expect(page.locator("#no-workers")).to_be_visible()
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
-    assert tile(page, "phase") == "waiting"
+    assert page.locator("#phase").inner_text() == "waiting"
     server.signal(signal.SIGKILL)
     playwright.expect(page.locator("#connection")).to_contain_text("No response from the server. Showing data from")
     playwright.expect(page.locator("#announce")).to_contain_text("No response from the server")
     again = processes.server(*RUN, "--min-workers", "3", "--dashboard", url.split("/")[2])
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
     playwright.expect(page.locator("#run-id")).to_contain_text(again.run_id[:8])
-    playwright.expect(page.locator("#headline")).to_contain_text("none; round 1 waits for 3")
+    playwright.expect(page.locator("#headline")).to_contain_text("none; training starts with 3")
 
 
 def test_page_shows_the_join_command_and_then_the_fetch_command(
@@ -189,7 +222,7 @@ def test_page_shows_the_join_command_and_then_the_fetch_command(
     page = open_url(f"{url}#token={TOKEN}", "phone")
     help_text = page.locator("#connection-help")
     options = f"--server {server.address} --token-file token"
-    playwright.expect(help_text).to_contain_text(f"Another worker joins with loscar worker {options}")
+    playwright.expect(help_text).to_contain_text(f"Add a worker with loscar worker {options} -- python train.py")
     processes.loscar(*WORKER, "--server", server.address, cwd=HARNESS)
     playwright.expect(help_text).to_contain_text(
         f"The run has finished. Download its model with loscar fetch {options}"
@@ -284,7 +317,7 @@ def test_nothing_is_wider_than_the_screen(run: DashboardRun, open_url: OpenUrl, 
     drawn = "c => new Set(c.getContext('2d').getImageData(0, 0, c.width, c.height).data).size"
     assert page.locator(".timeline canvas").first.evaluate(drawn) > 5, "the canvas is blank"
     if size == "phone":
-        cell = page.locator("#links tbody td").first
+        cell = page.locator("#workers tbody td").first
         label = cell.evaluate("e => getComputedStyle(e, '::before').content")
         assert label == '"state"', "a table cell has no label"
 
@@ -318,11 +351,13 @@ def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -
             break
         assert focused[2], f"{focused[:2]}: the focus is not visible"
         reached.append(tuple(focused[:2]))
-    assert reached[:6] == [
+    assert reached[:8] == [
         ("pause", "button"),
-        ("h-timelines", "summary"),
         ("h-loss", "svg"),
         ("h-traffic", "svg"),
+        ("h-workers", "div"),
+        ("", "summary"),
+        ("h-timelines", "summary"),
         ("h-links", "div"),
         ("h-links", "summary"),
     ]

@@ -15,6 +15,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--server", metavar="HOST:PORT", help=f"server address (default: LOSCAR_JOIN, else {options.DEFAULT_SERVER})"
     )
     parser.add_argument("--watch", action="store_true", help="update the status until the run finishes")
+    parser.add_argument("--verbose", action="store_true", help="also show protocol details, such as rounds and latency")
     options.add_json(parser)
     options.add_trackers(parser)
     parser.add_argument("--output", metavar="DIR", type=Path, help="directory for --report-to (default: runs/RUN_ID)")
@@ -37,6 +38,12 @@ def run(args: Namespace) -> int:
     security = options.read_client_security(args)
     return uvloop.run(
         show_status(
-            args.server, security, as_json=args.json, watch=args.watch, tracker_names=trackers, output=args.output
+            args.server,
+            security,
+            as_json=args.json,
+            watch=args.watch,
+            verbose=args.verbose,
+            tracker_names=trackers,
+            output=args.output,
         )
     )

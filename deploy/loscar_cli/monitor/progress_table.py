@@ -15,13 +15,22 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from loscar_cli.monitor.status_text import COLUMNS, NO_VALUE, format_member_cells, format_run_fields, mean_loss
+from loscar_cli.monitor.status_text import (
+    COLUMNS,
+    NO_VALUE,
+    NUM_SUMMARY_COLUMNS,
+    format_details,
+    format_member_cells,
+    format_summary,
+    mean_loss,
+)
 from loscar_core.server.status import RunStatus
 from loscar_core.units import size, span
 
 LINE_EVERY_S = 5.0
 PIPE_WIDTH = 120
 NAME_WIDTH = 20
+"""Maximum width in characters of a worker's name, and of any other cell."""
 FIELD_WIDTH = 26
 """Width in characters of one column of the headline. Three columns fit in an 80-character terminal."""
 
@@ -55,36 +64,51 @@ def render_progress_bar(progress: float | None) -> list[RenderableType]:
     return [] if progress is None else [Padding(ProgressBar(total=1.0, completed=progress), 0)]
 
 
-def members_table(rows: Sequence[tuple[str, list[str]]], width: int) -> Table:
-    """Build a table with one row per member.
+def member_tables(rows: Sequence[tuple[str, list[str]]], width: int, *, verbose: bool) -> list[Table]:
+    """Build tables with one row per member.
 
     Args:
         rows: Name of each member and its cells from `format_member_cells`.
-        width: Terminal width in characters. Columns that do not fit are omitted.
+        width: Terminal width in characters.
+        verbose: If true, show all columns, in as many tables as the width requires. Otherwise return one table with
+            the summary columns that fit.
     """
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    table.add_column("worker", max_width=NAME_WIDTH, no_wrap=True)
-    free_width = width - max([len("worker"), *(min(NAME_WIDTH, len(name)) for name, _ in rows)])
-    num_columns = 0
-    for i, heading in enumerate(COLUMNS.values()):
-        free_width -= 2 + max([len(heading), *(len(row_cells[i]) for _, row_cells in rows)])
-        if free_width < 0:
-            break
-        table.add_column(heading, justify="left" if heading == "state" else "right", no_wrap=True)
-        num_columns += 1
-    for name, row_cells in rows:
-        table.add_row(Text(name), *map(Text, row_cells[:num_columns]))
-    return table
+    headings = list(COLUMNS.values())[: None if verbose else NUM_SUMMARY_COLUMNS]
+    name_width = _column_width("worker", [name for name, _ in rows])
+    groups: list[list[int]] = []
+    free_width = 0
+    for i, heading in enumerate(headings):
+        column_width = 2 + _column_width(heading, [cells[i] for _, cells in rows])
+        if column_width > free_width:
+            groups.append([])
+            free_width = width - name_width
+        groups[-1].append(i)
+        free_width -= column_width
+
+    tables = []
+    for group in groups if verbose else groups[:1]:
+        table = Table(box=None, pad_edge=False, header_style="bold")
+        for heading in ["worker", *(headings[i] for i in group)]:
+            is_text = heading in ("worker", "state", "device")
+            table.add_column(heading, justify="left" if is_text else "right", max_width=NAME_WIDTH, no_wrap=True)
+        for name, cells in rows:
+            table.add_row(Text(name), *(Text(cells[i]) for i in group))
+        tables.append(table)
+    return tables
 
 
-def status_table(status: RunStatus, width: int) -> RenderableType:
-    """Render a run's status as a headline, a progress bar and a table of members."""
+def _column_width(heading: str, cells: Sequence[str]) -> int:
+    return min(NAME_WIDTH, max(len(text) for text in (heading, *cells)))
+
+
+def status_table(status: RunStatus, width: int, *, verbose: bool = False) -> RenderableType:
+    """Render a run's status as a headline, a progress bar and a table of members. `verbose` adds protocol details."""
+    fields = format_summary(status) | (format_details(status) if verbose else {})
     rows = [(m.name, format_member_cells(m, status.heartbeat_s)) for m in status.members]
-    table = [members_table(rows, width)] if rows else []
     return Group(
-        *render_headline(status.run_name, format_run_fields(status), width),
+        *render_headline(status.run_name, fields, width),
         *render_progress_bar(status.progress),
-        *table,
+        *(member_tables(rows, width, verbose=verbose) if rows else []),
     )
 
 

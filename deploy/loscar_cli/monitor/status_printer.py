@@ -32,6 +32,7 @@ async def show_status(
     *,
     as_json: bool,
     watch: bool,
+    verbose: bool = False,
     tracker_names: Sequence[str] = (),
     output: Path | None = None,
 ) -> int:
@@ -42,6 +43,7 @@ async def show_status(
         security: Token and TLS settings of the client.
         as_json: If true, print each status as one line of JSON.
         watch: If true, keep updating until the run finishes.
+        verbose: If true, also show the protocol details.
         tracker_names: Experiment trackers that also receive the statuses while watching.
         output: Directory for the trackers' files. Defaults to runs/RUN_ID.
     """
@@ -53,22 +55,22 @@ async def show_status(
             trackers = open_trackers(tracker_names, output or RUNS_DIR / run, run)
             try:
                 trackers.settings(status.config)
-                await _watch(client, status, as_json, trackers)
+                await _watch(client, status, trackers, as_json=as_json, verbose=verbose)
             finally:
                 trackers.close()
         elif as_json:
             print(to_json(status), flush=True)
         else:
             console = make_console(sys.stdout)
-            console.print(status_table(status, console.width))
+            console.print(status_table(status, console.width, verbose=verbose))
             _print_details(console, status)
         return 0
     finally:
         await client.close()
 
 
-async def _watch(client: AdminClient, status: RunStatus, as_json: bool, trackers: Trackers) -> None:
-    with WatchDisplay(quiet=as_json) as display:
+async def _watch(client: AdminClient, status: RunStatus, trackers: Trackers, *, as_json: bool, verbose: bool) -> None:
+    with WatchDisplay(quiet=as_json, verbose=verbose) as display:
         while True:
             finished = status.phase == "finished"
             if as_json:

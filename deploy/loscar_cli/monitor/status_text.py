@@ -47,7 +47,10 @@ def _headings(cls: Any) -> dict[str, str]:
 
 COLUMNS = _headings(MemberStatus)
 """Maps each displayed field of `MemberStatus` to its column heading."""
+NUM_SUMMARY_COLUMNS = list(COLUMNS).index("idle_fraction") + 1
+"""Number of leading `COLUMNS` that are shown by default. The other columns are protocol details."""
 _RUN_HEADINGS = _headings(RunStatus)
+_SUMMARY_FIELDS = ("phase", "progress", "eta_s", "elapsed_s")
 
 
 def format_field(name: str, value: Any) -> str:
@@ -62,7 +65,7 @@ def format_field(name: str, value: Any) -> str:
     if is_fraction(name):
         return f"{value:.1%}"
     if isinstance(value, float):
-        return f"{value:.4g}"
+        return f"{value:,.0f}" if 1e3 <= value < 1e7 else f"{value:.4g}"
     return f"{value:,d}" if isinstance(value, int) else str(value)
 
 
@@ -81,20 +84,57 @@ def format_member_cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
     return list(values.values())
 
 
-def format_run_fields(status: RunStatus) -> dict[str, str]:
-    """Format the run's status fields, by heading. Unless the run is training, empty and zero fields are omitted."""
-    states = Counter(m.state for m in status.members)
-    members = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
-    if status.elapsed_s < 0 and status.min_workers is not None:
-        members += f"; round 1 waits for {status.min_workers}"
-    phase = f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase
-    values = {"phase": phase, "members": members, "loss": mean_loss(status)}
-    values |= {name: getattr(status, name) for name in _RUN_HEADINGS if name not in values}
-    return {
-        _RUN_HEADINGS.get(name, name): format_field(name, value)
-        for name, value in values.items()
-        if status.phase == "running" or value not in (None, "", 0, -1)
+def format_summary(status: RunStatus) -> dict[str, str]:
+    """Format the values that are shown by default, by heading. Values that the run does not have yet are omitted."""
+    summary = {
+        "phase": f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase,
+        "workers": _format_worker_counts(status),
     }
+    if status.elapsed_s < 0:
+        return summary
+    if status.progress is None:
+        summary["progress"] = "no limit set"
+    else:
+        summary["progress"] = format_field("progress", status.progress)
+    is_finished = status.phase == "finished"
+    if not is_finished:
+        summary["time left"] = format_field("eta_s", status.eta_s)
+    summary["run time"] = span(status.elapsed_s)
+    summary["loss"] = format_field("loss", mean_loss(status))
+    if not is_finished:
+        summary["total steps/s"] = format_field("steps_per_second", _total_steps_per_second(status))
+    summary["traffic"] = f"{size(status.bytes_in + status.bytes_out)} in total"
+    return summary
+
+
+def format_details(status: RunStatus) -> dict[str, str]:
+    """Format the run's protocol details, by heading. Unless the run is training, empty and zero fields are omitted."""
+    values = {name: getattr(status, name) for name in _RUN_HEADINGS if name not in _SUMMARY_FIELDS}
+    return {
+        _RUN_HEADINGS[name]: format_field(name, value)
+        for name, value in values.items()
+        if status.phase == "running" or value
+    }
+
+
+def _format_worker_counts(status: RunStatus) -> str:
+    states = Counter(member.state for member in status.members)
+    text = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
+    if status.elapsed_s < 0 and status.min_workers is not None:
+        text += f"; training starts with {status.min_workers}"
+    return text
+
+
+def _total_steps_per_second(status: RunStatus) -> float | None:
+    """Return the sum of the step rates of the workers that are training, or None if no rate is known."""
+    rates = [
+        member.steps_per_second
+        for member in status.members
+        if member.steps_per_second is not None
+        and not member.done
+        and upload_state(member, status.heartbeat_s) != "silent"
+    ]
+    return sum(rates) if rates else None
 
 
 def mean_loss(status: RunStatus) -> float | None:

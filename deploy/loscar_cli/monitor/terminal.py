@@ -20,7 +20,7 @@ from loscar_cli.monitor.progress_table import (
     LINE_EVERY_S,
     NAME_WIDTH,
     make_console,
-    members_table,
+    member_tables,
     render_headline,
     render_progress_bar,
     status_line,
@@ -45,18 +45,20 @@ LEGEND = "▁…█ computing, · waiting; below: . pending, + sending, # sent, 
 
 
 class WatchDisplay:
-    """Displays a run's status with worker timelines and recent events. Use it as a context manager.
+    """Displays a run's status and its recent events. Use it as a context manager.
 
     Args:
         stream: Output stream, by default standard output. If it is not a terminal, plain lines are printed.
         quiet: If true, display nothing.
+        verbose: If true, a terminal also shows protocol details and a timeline of each worker.
     """
 
-    def __init__(self, stream: IO[str] | None = None, *, quiet: bool = False) -> None:
+    def __init__(self, stream: IO[str] | None = None, *, quiet: bool = False, verbose: bool = False) -> None:
         self._console = make_console(stream or sys.stdout)
         live = self._console.is_terminal and not quiet
         self._live = Live(console=self._console, auto_refresh=False) if live else None
         self._quiet = quiet
+        self._verbose = verbose
         self._history = History()
         self._last_line_s = -LINE_EVERY_S
 
@@ -78,19 +80,26 @@ class WatchDisplay:
         self._history.add(status, now)
         if self._live is not None:
             width, height = self._console.size
-            self._live.update(render_state(self._history.since(0), width, height), refresh=True)
+            view = render_state(self._history.since(0), width, height, verbose=self._verbose)
+            self._live.update(view, refresh=True)
         elif not self._quiet:
-            for event in self._history.since(previous_sample)["events"]:
+            state = self._history.since(previous_sample)
+            for event in state["events"]:
                 self._print(event["text"])
             if last or now - self._last_line_s >= LINE_EVERY_S:
                 self._last_line_s = now
                 self._print(status_line(status))
+            if last:
+                for text in state["lost_progress"]:
+                    self._print(text)
 
     def _print(self, text: str) -> None:
         self._console.print(text, highlight=False, markup=False, soft_wrap=True)
 
 
-def render_state(state: dict[str, Any], width: int, height: int | None = None) -> RenderableType:
+def render_state(
+    state: dict[str, Any], width: int, height: int | None = None, *, verbose: bool = False
+) -> RenderableType:
     """Render a run's complete history for a terminal.
 
     Args:
@@ -98,28 +107,32 @@ def render_state(state: dict[str, Any], width: int, height: int | None = None) -
         width: Terminal width in characters.
         height: Terminal height in lines, or None for no limit. A short terminal shows fewer events, timelines and
             table rows. The headline and the latest events are always shown.
+        verbose: If true, also show protocol details and a timeline of each worker.
     """
-    fields = dict(state["tiles"])
-    traffic = fields.pop("traffic", None)
+    fields = state["summary"] | (state["details"] if verbose else {})
+    traffic = fields.pop("server traffic", None)
     head = render_headline(state["run"]["name"], fields, width)
     progress_bar = render_progress_bar(state["run"]["done"])
     foot = [_render_traffic(traffic, state["traffic"])] if traffic else []
+    foot += [Text(text, style="bold red") for text in state["lost_progress"]]
     events = MAX_EVENTS if height is None or height >= TALL_TERMINAL_LINES else MAX_EVENTS // 2
     latest = reversed(state["events"][-events:])
     foot += [Text(f"{span(state['now_s'] - e['at_s'])} ago: {e['text']}") for e in latest]
-    rows = min(MAX_ROWS, len(state["members"]))
-    num_timelines = MAX_TIMELINES
+    rows = [(member["name"], member["cells"]) for member in state["members"][:MAX_ROWS]]
+    num_timelines = MAX_TIMELINES if verbose else 0
     if height is not None:
         text_lines = sum(math.ceil(len(text.plain) / width) or 1 for text in (*head, *foot))
-        free_lines = height - 1 - len(progress_bar) - text_lines
-        rows = max(0, min(rows, free_lines - 2))
-        num_timelines = max(0, min(num_timelines, (free_lines - rows - 3) // 2))
-    parts: list[RenderableType] = [*head, *progress_bar, *_render_timelines(state, width, num_timelines)]
+        free_lines = height - 2 - len(progress_bar) - text_lines  # Two lines are for the cursor and the caption.
+        num_tables = len(member_tables(rows, width, verbose=verbose))
+        rows = rows[: max(0, free_lines // num_tables - 1)]
+        free_lines -= num_tables * (len(rows) + 1)
+        num_timelines = max(0, min(num_timelines, (free_lines - 1) // 2))
+    parts: list[RenderableType] = [*head, *progress_bar]
     if rows:
-        table = members_table([(member["name"], member["cells"]) for member in state["members"][:rows]], width)
-        num_hidden = len(state["members"]) - rows + state["hidden"]
-        table.caption = f"{num_hidden} more members are not shown" if num_hidden else None
-        parts.append(table)
+        parts += member_tables(rows, width, verbose=verbose)
+    if num_hidden := len(state["members"]) - len(rows) + state["hidden"]:
+        parts.append(Text(f"{num_hidden} more workers are not shown", style="dim"))
+    parts += _render_timelines(state, width, num_timelines)
     return Group(*parts, *foot)
 
 

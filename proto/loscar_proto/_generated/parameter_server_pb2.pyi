@@ -320,7 +320,7 @@ class Contribution(_message.Message):
     def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
@@ -333,6 +333,7 @@ class WorkerReport(_message.Message):
     RTT_S_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     OVERHEAD_S_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_FIELD_NUMBER: _ClassVar[int]
     steps: int
     loss: float
     idle_s: float
@@ -345,7 +346,8 @@ class WorkerReport(_message.Message):
     rtt_s: float
     done: bool
     overhead_s: float
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ...) -> None: ...
+    device: str
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ...) -> None: ...
 
 class DataAssignment(_message.Message):
     __slots__ = ("name", "length", "seed", "is_itemized", "low_watermark", "trained", "assigned", "requested")

@@ -310,6 +310,7 @@ CONVERTER = DataclassConverter(
         },
         (m.StopRun, "reason"): sanitize_text,
         "detail": sanitize_text,
+        "device": sanitize_text,
         "text": sanitize_text,
         "error": sanitize_text,
         "pause_ms": sync_interval_from_pb,

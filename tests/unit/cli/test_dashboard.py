@@ -118,7 +118,7 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
     flags = ["--min-workers", "2", "--local-steps", "3", "--density", "0.5", "--linger", "5m"]
     server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
     url = json.loads(server.out)["dashboard"]
-    assert get_state(url)["tiles"]["members"] == "none; round 1 waits for 2"
+    assert get_state(url)["summary"]["workers"] == "none; training starts with 2"
     workers = [processes.loscar(*WORKER, "--server", server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
 
     def reported() -> dict[str, Any] | None:
@@ -126,7 +126,8 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
         return state if sum(len(t["losses"]) > 1 for t in state["traces"].values()) == 2 else None
 
     state = wait_until(reported, "both workers have reported losses")
-    assert state["tiles"]["members"] == "2 active"
+    assert state["summary"]["workers"] == "2 active"
+    assert all(m["cells"][state["columns"].index("device")] == "cpu" for m in state["members"])
     assert {m["name"] for m in state["members"]} == {"w0", "w1"}
     assert all(m["activity"].startswith("computing ") for m in state["members"])
     later = wait_until(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import re
 import signal
 from dataclasses import fields, replace
@@ -24,7 +25,7 @@ from loscar_cli.monitor.dashboard.history import (
 )
 from loscar_cli.monitor.progress_table import status_table
 from loscar_cli.monitor.status_printer import _print_details
-from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS
+from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS, format_summary
 from loscar_cli.monitor.terminal import LEGEND, render_state
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
@@ -35,7 +36,7 @@ WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-t
 RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)
 MEMBER = MemberStatus(
     name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, latency_s=0.5, local_steps=4,
-    overlap_steps=2, upload_state="pending", stream=1,
+    overlap_steps=2, upload_state="pending", stream=1, device="cpu",
 )  # fmt: skip
 UPLOAD_STATES = ["none", "pending", "arriving", "complete"]
 
@@ -51,11 +52,11 @@ def status_at(
     )  # fmt: skip
 
 
-def render(history: History, width: int = 160, height: int | None = None) -> str:
+def render(history: History, width: int = 160, height: int | None = None, *, verbose: bool = True) -> str:
     """Return the terminal view of `history` as plain text."""
     console = Console(width=width, force_terminal=False, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
     with console.file:
-        console.print(render_state(history.since(0), width, height))
+        console.print(render_state(history.since(0), width, height, verbose=verbose))
     return console.export_text()
 
 
@@ -114,7 +115,7 @@ def test_last_loss_is_kept_after_workers_leave() -> None:
     history = History()
     history.add(status_at(1, replace(MEMBER, loss=0.25)), 1.0)
     history.add(replace(status_at(2), phase="finished"), 2.0)
-    assert history.since(0)["tiles"]["loss"] == "0.25"
+    assert history.since(0)["summary"]["loss"] == "0.25"
 
 
 def test_all_departures_between_two_polls_are_reported() -> None:
@@ -129,7 +130,7 @@ def test_members_above_limit_are_counted_as_hidden() -> None:
     history = History()
     history.add(status_at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MAX_MEMBERS + 2))), 0.0)
     state = history.since(0)
-    assert state["tiles"]["members"] == f"{MAX_MEMBERS + 2} active"
+    assert state["summary"]["workers"] == f"{MAX_MEMBERS + 2} active"
     assert len(state["members"]) == len(state["traces"]) == MAX_MEMBERS
     assert state["hidden"] == 2
 
@@ -172,20 +173,51 @@ def test_ascii_fallback_covers_all_characters(history: History) -> None:
     assert "1...8 computing, - waiting;" in plain
 
 
-def test_terminal_view_shows_every_dashboard_section(history: History) -> None:
+def test_default_view_shows_summary_without_protocol_details(history: History) -> None:
+    fast = replace(MEMBER, device="A100-SXM4-80GB", steps=12_000, steps_per_second=30.0, work_fraction=0.75, loss=0.5)
+    slow = replace(MEMBER, name="w2", stream=3, steps=4000, steps_per_second=10.0, work_fraction=0.25, loss=1.5)
+    history.add(status_at(10, fast, slow), 110.0)
+    lines = [" ".join(line.split()) for line in render(history, 80, 24, verbose=False).splitlines()]
+    assert lines[:3] == [
+        "run mine phase running workers 2 active",
+        "progress 50.0% time left 10 s run time 10 s",
+        "loss 1 total steps/s 40 traffic 3.0 MB/s",
+    ]
+    assert lines[4:7] == [
+        "worker state device steps steps/s work loss idle",
+        "w0 active A100-SXM4-80GB 12,000 30 75.0% 0.5 0.0%",
+        "w2 active cpu 4,000 10 25.0% 1.5 0.0%",
+    ]
+    assert lines[7] == "0 ms ago: w2 joined"
+    assert LEGEND not in lines
+
+
+def test_total_step_rate_excludes_silent_and_draining_workers() -> None:
+    member = replace(MEMBER, steps_per_second=12_000.0)
+    status = status_at(1, member, replace(member, done=True), replace(member, last_seen_s=60.0))
+    assert format_summary(status)["total steps/s"] == "12,000"
+
+
+def test_lost_progress_is_shown_by_default(history: History) -> None:
+    history.add(replace(status_at(10), phase="finished", lost_progress={"w0": "it left"}), 110.0)
+    assert "the final model lacks the last progress of worker w0: it left" in render(history, verbose=False)
+
+
+def test_verbose_view_shows_every_dashboard_section(history: History) -> None:
     text = re.sub(r"\s+", " ", render(history))
-    assert "run mine phase running members 1 active loss 0.2 progress 45.0% time left 11 s run time 9 s round 9" in text
+    assert "run mine phase running workers 1 active progress 45.0% time left 11 s run time 9 s loss 0.2" in text
+    assert "traffic 3.0 MB/s round 9 term 1" in text
     assert "to workers 9.0 MB rounds/s 1 " in text
     assert "━━━" in text
     assert "computing 75%, waiting 25% · 9 merged in 1 min · contribution pending" in text
     assert re.sub(r"\s+", " ", LEGEND) in text
     assert re.search(r"loss 2 [▁-█]{10} 0\.2", text)
-    assert "w0 active 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
+    assert "w0 active cpu 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
     assert re.search(r"traffic 2\.0 MB/s in [▁-█]+, 1\.0 MB/s out [▁-█]+", text)
     assert (
         f"1.5 s ago: [w1] left: stream-closed, {DEPARTURE_REASONS[LeaveReason.STREAM_CLOSED]} (reset by peer)" in text
     )
-    assert "9 s ago: w0 joined at slot 0" in text
+    assert "9 s ago: w0 joined" in text
 
 
 def test_timeline_has_one_character_per_second(history: History) -> None:
@@ -194,33 +226,33 @@ def test_timeline_has_one_character_per_second(history: History) -> None:
     assert ".+# .+# ." in lines[upper + 1], "the last nine samples cycle through the upload states"
 
 
+@pytest.mark.parametrize("verbose", [False, True])
 @pytest.mark.parametrize("workers", [1, 8, 40])
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
-def test_view_fits_terminal_size(history: History, workers: int, width: int, height: int) -> None:
+def test_view_fits_terminal_size(history: History, workers: int, width: int, height: int, verbose: bool) -> None:
     """Departures and traffic stay visible with any number of workers."""
     members = [replace(MEMBER, stream=10 + i, name=f"worker-{i}", slot=i) for i in range(workers)]
     departures = (DepartureStatus(name="[w1]", reason="stream-closed"), DepartureStatus(name="worker-0", reason="left"))
     history.add(status_at(10, *members, departures=departures[:1]), 110.0)
     history.add(status_at(11, *members[1:], departures=departures), 111.0)
-    lines = render(history, width, height).rstrip("\n").splitlines()
+    lines = render(history, width, height, verbose=verbose).rstrip("\n").splitlines()
     assert len(lines) <= height
     assert max(map(len, lines)) <= width
-    assert any(line.startswith("traffic ") for line in lines)
+    assert any("traffic " in line for line in lines)
     assert any("worker-0 left: left" in line for line in lines)
     if workers > 1:
         assert any(line.startswith("worker-1 ") and "active" in line for line in lines)
 
 
-def test_narrow_table_drops_last_columns() -> None:
-    def headings(width: int) -> str:
-        console = Console(width=width, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-        with console.file:
-            console.print(status_table(status_at(1, MEMBER), width))
-        return next(line for line in console.export_text().splitlines() if line.startswith("worker"))
+def test_narrow_table_drops_last_columns_unless_verbose() -> None:
+    def headings(width: int, *, verbose: bool) -> str:
+        console = Console(width=width, record=True, file=io.StringIO())
+        console.print(status_table(status_at(1, MEMBER), width, verbose=verbose))
+        return " ".join(line for line in console.export_text().splitlines() if line.startswith("worker "))
 
-    assert all(heading in headings(250) for heading in COLUMNS.values())
-    assert "contributed" not in headings(80)
-    assert all(heading in headings(80) for heading in ("state", "steps", "loss", "idle", "missed", "RTT"))
+    assert headings(45, verbose=False).split() == ["worker", "state", "device", "steps", "steps/s", "work"]
+    for width in (80, 250):
+        assert all(heading in headings(width, verbose=True) for heading in COLUMNS.values())
 
 
 def test_every_status_field_has_description() -> None:
@@ -260,7 +292,7 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
     names = ("w0", "w1")
     workers = [processes.loscar(*WORKER, "--server", server.address, "--name", n, cwd=HARNESS) for n in names]
     plain = processes.loscar("status", "--server", server.address, "--watch")
-    with Terminal("status", "--server", server.address, "--watch", columns=160, lines=50) as terminal:
+    with Terminal("status", "--server", server.address, "--watch", "--verbose", columns=160, lines=50) as terminal:
         terminal.read_until(r"computing \d+%, waiting \d+%")
         terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")
         workers[1].signal(signal.SIGKILL)

@@ -167,6 +167,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"count": st.integers(0, 1 << 40)}
     if cls is m.WorkerReport:
         special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
+        special["device"] = LINES
     if cls is m.SnapshotHeader:
         special = {"elapsed_s": TIMES}
     if cls is m.OpenRound:

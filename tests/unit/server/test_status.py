@@ -21,7 +21,7 @@ from loscar_proto.convert.status_json import from_json, to_json
 def test_status_reflects_server_state_and_round_trips_through_json() -> None:
     server = Desk(limits={"round_timeout_s": 100.0}, config={"max_steps": 40})
     server.start(1, 2, 3)
-    report = WorkerReport(steps=10, loss=float("nan"), idle_s=1.0, elapsed_s=4.0, sent=3, included=2)
+    report = WorkerReport(steps=10, loss=float("nan"), idle_s=1.0, elapsed_s=4.0, sent=3, included=2, device="RTX 4090")
     for _ in range(5):
         server.tick(server.now + 2.0)
         server.send(1, Heartbeat(0, 0, report))
@@ -31,6 +31,7 @@ def test_status_reflects_server_state_and_round_trips_through_json() -> None:
     assert from_json(to_json(status)) == status
     first, second = status.members
     assert (first.steps, first.loss, first.idle_fraction, first.sent, first.included) == (10, None, 0.25, 3, 2)
+    assert (first.device, second.device) == ("RTX 4090", "")
     assert [m.upload_state for m in status.members] == ["complete", "pending"]
     assert (first.slot, second.slot, second.state) == (0, 1, "active")
     assert (status.phase, status.bytes_in, status.departure_counts) == ("running", 1 << 40, {"left": 1})
@@ -58,10 +59,10 @@ def test_from_json_tolerates_unknown_and_missing_fields() -> None:
 def test_field_with_heading_appears_in_every_view() -> None:
     """Every view is derived from the status fields and has no separate list of them."""
     member = MemberStatus(name="w0", state="active")
-    status = RunStatus(phase="running", progress=0.5, eta_s=1.0, members=(member,))
+    status = RunStatus(phase="running", progress=0.5, eta_s=1.0, elapsed_s=1.0, members=(member,))
     scalars = status_scalars(status)
     console = Console(width=400, record=True, file=io.StringIO())
-    console.print(status_table(status, 400))
+    console.print(status_table(status, 400, verbose=True))
     text = console.export_text()
     history = History()
     history.add(status, 0.0)
@@ -70,9 +71,9 @@ def test_field_with_heading_appears_in_every_view() -> None:
         if heading := field.metadata["heading"]:
             assert heading in text
             assert heading in page["columns"]
-            assert field.name == "state" or f"{field.name}/w0" in scalars
+            assert field.type == "str" or f"{field.name}/w0" in scalars
     for field in fields(RunStatus):
         if heading := field.metadata["heading"]:
             assert heading in text
-            assert heading in page["tiles"]
+            assert heading in page["summary"] | page["details"]
             assert field.type == "str" or f"run/{field.name}" in scalars

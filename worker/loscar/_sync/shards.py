@@ -26,7 +26,7 @@ from loscar._sync.mailbox import MailboxVersions, wait_for_change
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.round_reporter import RoundReporter, SessionHooks
 from loscar._sync.status import WorkerStatus
-from loscar._sync.training_stats import TrainingStats
+from loscar._sync.training_stats import TrainingStats, describe_device
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError, RunFinishedError
 from loscar_core.methods import Method
@@ -306,7 +306,7 @@ class ShardedClient(ShardedSync):
         hooks: SessionHooks,
     ) -> None:
         condition = threading.Condition()
-        stats = TrainingStats(time.monotonic)
+        stats = TrainingStats(time.monotonic, describe_device(flat_model.storages[0].device))
         self._runners: list[ConnectionRunner] = []
         shards = []
         for index, options in enumerate(servers):

@@ -81,11 +81,19 @@ class ProgressEstimator:
         self._progress = None
 
 
+def describe_device(device: torch.device) -> str:
+    """Return a short name of `device` for the worker's status, such as "cpu" or "RTX 4090"."""
+    if device.type != "cuda":
+        return device.type
+    return torch.cuda.get_device_name(device).removeprefix("NVIDIA ").removeprefix("GeForce ")
+
+
 class TrainingStats:
     """The counters and timers of one worker.
 
     Attributes:
         clock: Returns monotonic time in seconds.
+        device: Name of the device that holds the model, or an empty string if it is unknown.
         steps: Number of optimizer steps taken.
         idle_s: Seconds for which the training thread waited for a server.
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
@@ -93,8 +101,9 @@ class TrainingStats:
         losses: The recent training losses.
     """
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float], device: str = "") -> None:
         self.clock = clock
+        self.device = device
         self.steps = 0
         self.idle_s = 0.0
         self.overhead_s = 0.0
@@ -188,4 +197,5 @@ class TrainingStats:
             traffic.bytes_down,
             done=self.draining and is_primary,
             overhead_s=self.overhead_s,
+            device=self.device,
         )

@@ -19,14 +19,17 @@ from typing import Any
 from loscar_cli.monitor.status_text import (
     COLUMNS,
     DEPARTURE_REASONS,
+    NUM_SUMMARY_COLUMNS,
     UPLOAD_STATE_LABELS,
+    format_details,
     format_field,
     format_member_cells,
-    format_run_fields,
+    format_summary,
     mean_loss,
     upload_state,
 )
 from loscar_core.protocol.messages import LeaveReason
+from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus
 from loscar_core.units import size, span
 
@@ -82,6 +85,15 @@ class _Trace:
     marks: deque[Point] = field(default_factory=lambda: deque(maxlen=TIMELINE_SAMPLES))
 
 
+@dataclass(frozen=True, slots=True)
+class _Rates:
+    """Rounds and bytes per second, averaged over the last `RATE_SAMPLES` statuses."""
+
+    rounds: float
+    bytes_in: float
+    bytes_out: float
+
+
 class History:
     """Accumulates a run's statuses into timelines, loss and traffic curves, and a list of events.
 
@@ -123,7 +135,7 @@ class History:
         if status.phase != previous.phase:
             reason = f": {status.stop_reason}" if status.stop_reason else ""
             self._add_event(0.0, "phase", "", f"the run is {status.phase}{reason}")
-        self._traffic.add([self.number, self._now_s, status.bytes_in, status.bytes_out])
+        self._traffic.add([self.number, self._now_s, status.bytes_in, status.bytes_out, round(status.elapsed_s, 2)])
         self._recent.append((now, status.round, status.bytes_in, status.bytes_out))
         departed = [name for name, trace in self._traces.items() if trace.seen is None]
         for name in departed[: max(0, len(self._traces) - MAX_TRACES)]:
@@ -154,7 +166,7 @@ class History:
         trace = self._traces.get(member.name)
         if trace is None or trace.seen is None:
             change = "joined" if trace is None else "rejoined"
-            self._add_event(member.joined_ago_s, "joined", member.name, f"{member.name} {change} at slot {member.slot}")
+            self._add_event(member.joined_ago_s, "joined", member.name, f"{member.name} {change}")
             trace = self._traces.setdefault(member.name, _Trace())
             trace.seen = MemberStatus()
         elif trace.seen.state != member.state and QUARANTINED in (trace.seen.state, member.state):
@@ -185,6 +197,7 @@ class History:
         if number > self.number:  # The browser got this number from an earlier server process.
             number = 0
         status = self._status
+        rates = self._rates()
         return {
             "instance": self.instance,
             "sample": self.number,
@@ -192,9 +205,14 @@ class History:
             "window_s": TIMELINE_SAMPLES,
             "run": {"name": status.run_name, "phase": status.phase, "round": status.round, "done": status.progress},
             "heartbeat": span(status.heartbeat_s),
-            "tiles": {**self._tiles(), **self._rates()},
+            "summary": self._format_summary(rates),
+            "details": self._format_details(rates),
+            "lost_progress": [
+                describe_missing_final_update(name, reason) for name, reason in status.lost_progress.items()
+            ],
             "connection_help": self._connection_help,
             "columns": list(COLUMNS.values()),
+            "num_summary_columns": NUM_SUMMARY_COLUMNS,
             "members": [self._format_member(member) for member in status.members[:MAX_MEMBERS]],
             "hidden": max(0, len(status.members) - MAX_MEMBERS),
             "traces": {
@@ -210,19 +228,29 @@ class History:
             "events": [event for at, event in self._events if at > number],
         }
 
-    def _tiles(self) -> dict[str, str]:
-        """Format the run's status fields. After the run has finished and its workers have left, keep the last loss."""
-        values = format_run_fields(self._status)
-        if self._status.phase == "finished" and self._loss is not None:
-            values["loss"] = format_field("loss", self._loss)
-        return values
+    def _format_summary(self, rates: _Rates | None) -> dict[str, str]:
+        """Format the summary, with the current traffic rate during the run and with the last loss after it."""
+        summary = format_summary(self._status)
+        if self._status.phase == "finished":
+            if self._loss is not None:
+                summary["loss"] = format_field("loss", self._loss)
+        elif rates is not None:
+            summary["traffic"] = f"{size(rates.bytes_in + rates.bytes_out)}/s"
+        return summary
 
-    def _rates(self) -> dict[str, str]:
+    def _format_details(self, rates: _Rates | None) -> dict[str, str]:
+        details = format_details(self._status)
+        if rates is not None:
+            details["rounds/s"] = f"{rates.rounds:.3g}"
+            details["server traffic"] = f"{size(rates.bytes_in)}/s in, {size(rates.bytes_out)}/s out"
+        return details
+
+    def _rates(self) -> _Rates | None:
+        """Return the recent rates, or None until a round has been committed and there are two samples."""
         if len(self._recent) < 2 or self._status.round == 0:
-            return {}
+            return None
         (start_s, *first), (now_s, *last) = self._recent[0], self._recent[-1]
-        rounds, received, sent = ((b - a) / max(1e-3, now_s - start_s) for a, b in zip(first, last, strict=True))
-        return {"rounds/s": f"{rounds:.3g}", "traffic": f"{size(received)}/s in, {size(sent)}/s out"}
+        return _Rates(*((b - a) / max(1e-3, now_s - start_s) for a, b in zip(first, last, strict=True)))
 
     def _format_member(self, member: MemberStatus) -> dict[str, Any]:
         state = upload_state(member, self._status.heartbeat_s)
@@ -234,6 +262,7 @@ class History:
             phrases = [f"computing {1 - waiting:.0%}, waiting {waiting:.0%}", f"{merged} merged in 1 min", *phrases]
         return {
             "name": member.name,
+            "work_fraction": member.work_fraction,
             "activity": " · ".join(phrases),
             "cells": format_member_cells(member, self._status.heartbeat_s),
         }

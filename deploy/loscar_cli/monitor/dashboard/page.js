@@ -223,24 +223,42 @@
     $("login").hidden = true;
     $("page").hidden = $("pause").hidden = false;
     const { run } = state.reply;
-    document.title = `${run.phase} · round ${run.round} · LOSCAR`;
+    document.title = `${run.phase}${run.done === null ? "" : ` · ${Math.floor(100 * run.done)}%`} · LOSCAR`;
     setText($("run-id"), `run ${run.name}`);
     setText($("beat"), state.reply.heartbeat);
     $("progress").hidden = run.done === null;
     $("progress").value = run.done || 0;
-    showHeadline(state.reply.tiles);
+    showSummary();
+    showTiles($("run-details"), state.reply.details);
+    showLostProgress();
     showConnectionHelp();
     for (const part of document.querySelectorAll(".work")) part.hidden = !state.traces.size;
     showTimelines();
     showLosses();
     showTraffic();
-    showLinks();
+    showWorkers();
     showEvents();
   }
 
-  function showHeadline(tiles) {
-    const elements = syncChildren($("headline"), Object.keys(tiles), (name) => el("div", {}, el("dt", {}, name), el("dd")));
+  const HEADLINE = ["progress", "time left", "loss", "total steps/s", "traffic", "workers"];
+
+  /** Show the phase and the run time in the header, and the other values of the summary as large tiles. */
+  function showSummary() {
+    const { summary } = state.reply;
+    setText($("phase"), [summary.phase, summary["run time"]].filter(Boolean).join(" · "));
+    const names = HEADLINE.filter((name) => name in summary);
+    showTiles($("headline"), Object.fromEntries(names.map((name) => [name, summary[name]])));
+  }
+
+  function showTiles(list, tiles) {
+    const elements = syncChildren(list, Object.keys(tiles), (name) => el("div", {}, el("dt", {}, name), el("dd")));
     for (const [name, text] of Object.entries(tiles)) setText(elements.get(name).lastChild, text);
+  }
+
+  function showLostProgress() {
+    const warnings = state.reply.lost_progress;
+    $("lost-progress").hidden = !warnings.length;
+    syncChildren($("lost-progress"), warnings, (text) => el("li", {}, `Warning: ${text}.`));
   }
 
   const runFinished = () => state.reply !== null && state.reply.run.phase === "finished";
@@ -250,8 +268,8 @@
     const [what, command, remark] = $("connection-help").children;
     const [options, more] = state.reply.connection_help || ["", ""];
     $("connection-help").hidden = !options;
-    setText(what, runFinished() ? "The run has finished. Download its model with" : "Another worker joins with");
-    setText(command, `loscar ${runFinished() ? "fetch" : "worker"} ${options}`);
+    setText(what, runFinished() ? "The run has finished. Download its model with" : "Add a worker with");
+    setText(command, runFinished() ? `loscar fetch ${options}` : `loscar worker ${options} -- python train.py`);
     setText(remark, more);
   }
 
@@ -272,7 +290,6 @@
     const workers = new Map(state.reply.members.map((w) => [w.name, w]));
     const departed = [...state.traces].filter(([name, t]) => !workers.has(name) && t.marks.length).map(([name]) => name);
     const names = [...workers.keys(), ...departed].sort(byName);
-    $("no-timelines").hidden = names.length > 0;
     const elements = syncChildren($("timelines"), names, (name) =>
       el("div", { class: "timeline" }, el("h3", {}, name), el("p"), el("canvas", { "aria-hidden": "true" })));
     for (const name of names) {
@@ -523,32 +540,45 @@
   }
 
   function showTraffic() {
-    const rate = (column) => state.traffic.slice(1).map((p, i) => {
+    // A point is [sample, time, bytes in, bytes out, run time]. Plot over run time, like the loss.
+    const rate = (column) => state.traffic.slice(1).flatMap((p, i) => {
       const before = state.traffic[i];
-      return [p[1], (p[column] - before[column]) / Math.max(0.1, p[1] - before[1])];
+      if (p[4] <= before[4]) return []; // The run has not started, or its clock has stopped.
+      return [[p[4], (p[column] - before[column]) / Math.max(0.1, p[1] - before[1])]];
     });
     chart($("traffic"), "Traffic in bytes per second over run time", [
       { name: "from workers", points: rate(2) }, { name: "to workers", points: rate(3) },
     ], { zero: true });
   }
 
-  function showLinks() {
-    const names = ["worker", ...state.reply.columns];
-    const [head, body] = [$("links").tHead.rows[0], $("links").tBodies[0]];
-    syncChildren(head, names, (name) => el("th", { scope: "col", role: "columnheader" }, name));
-    const { members } = state.reply;
-    const elements = syncChildren(body, members.map((w) => w.name), () =>
-      el("tr", { role: "row" }, el("th", { scope: "row", role: "rowheader" }),
-        ...names.slice(1).map((name) => el("td", { role: "cell", "data-label": name }, el("span")))));
+  function showWorkers() {
+    const { columns, num_summary_columns: split, members, hidden } = state.reply;
+    const rows = showTable($("workers"), 0, split);
+    showTable($("links"), split, columns.length);
     for (const m of members) {
-      const cells = elements.get(m.name).children;
-      [m.name, ...m.cells].forEach((text, i) => setText(i ? cells[i].firstChild : cells[i], text));
+      rows.get(m.name).querySelector("[data-label=work]").style.setProperty("--share", `${100 * m.work_fraction}%`);
     }
-    $("links").hidden = !members.length;
-    $("no-links").hidden = members.length > 0;
-    const more = $("hidden-workers");
-    more.hidden = !state.reply.hidden;
-    setText(more, `${state.reply.hidden} more members are not shown.`);
+    $("no-workers").hidden = members.length > 0;
+    $("workers-note").hidden = !members.length;
+    $("hidden-workers").hidden = !hidden;
+    setText($("hidden-workers"), `${hidden} more workers are not shown.`);
+  }
+
+  /** Fill `table` with the columns from `start` up to `end`. Return a map from worker name to row. */
+  function showTable(table, start, end) {
+    const headings = state.reply.columns.slice(start, end);
+    const members = [...state.reply.members].sort((a, b) => byName(a.name, b.name));
+    syncChildren(table.tHead.rows[0], ["worker", ...headings], (name) =>
+      el("th", { scope: "col", role: "columnheader" }, name));
+    const rows = syncChildren(table.tBodies[0], members.map((m) => m.name), (name) =>
+      el("tr", { role: "row" }, el("th", { scope: "row", role: "rowheader" }, name),
+        ...headings.map((heading) => el("td", { role: "cell", "data-label": heading }, el("span")))));
+    for (const m of members) {
+      const cells = rows.get(m.name).children;
+      m.cells.slice(start, end).forEach((text, i) => setText(cells[i + 1].firstChild, text));
+    }
+    table.parentElement.hidden = !members.length;
+    return rows;
   }
 
   function showEvents() {
@@ -565,6 +595,7 @@
     setText($("older"), `${older} older events are not shown; loscar server --event-log keeps all of them in a file.`);
   }
 
+  $("protocol").addEventListener("toggle", () => state.reply && showTimelines()); // A hidden canvas is not drawn.
   let resizeFrame = 0;
   addEventListener("resize", () => {
     cancelAnimationFrame(resizeFrame);
