@@ -76,7 +76,7 @@ SCENARIOS = {
             "loscar server --listen 0.0.0.0:50051 --min-workers 2 --duration 30s --linger 30m --dashboard 0.0.0.0:8080",
             SERVER,
             more="--advertise 127.0.0.1",
-            says="in your own training loop",
+            says="To join from another machine",
             stop=signal.SIGTERM,
         ),
         Step("loscar worker -- python train.py", behind=True),
