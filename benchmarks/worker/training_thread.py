@@ -17,10 +17,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from loscar._sync.mailbox import PreparedUpdate
 from torch import nn
 
 from benchmarks import _bench
+from loscar._sync.thread_mailbox import PreparedUpdate
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan

@@ -20,7 +20,7 @@ from safetensors.numpy import load_file
 
 import loscar
 from loscar.tasks import load_task
-from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_core.server.status import DepartureStatus
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -40,12 +40,12 @@ def worker(processes: Processes, address: str, *options: str, task: str = "tiny_
     return processes.loscar("worker", *flags, *options, cwd=HARNESS)
 
 
-def departure(server: Server, name: str) -> pb.DepartureStatus:
+def departure(server: Server, name: str) -> DepartureStatus:
     """Wait until a member has left, and return its latest departure."""
     departures = wait_until(
         lambda: [d for d in status_of(server.address).departures if d.name == name], f"{name} has left"
     )
-    last: pb.DepartureStatus = departures[-1]
+    last: DepartureStatus = departures[-1]
     return last
 
 

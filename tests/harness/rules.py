@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from loscar._sync.mailbox import PreparedUpdate
 from random_schedules import DEFAULTS, Chaos
 from unstable_links import DEATHS, Links
 
 from loscar._sync.communicator import PendingUpdateCompactor
+from loscar._sync.thread_mailbox import PreparedUpdate
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import AggregateChunk, Commit, Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
@@ -194,7 +194,11 @@ def final_answer_at_once(patch: pytest.MonkeyPatch) -> Chaos:
 
     def late(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> TrainingAction:
         is_in_flight = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
-        return TrainingAction.TRAIN if is_in_flight and self._too_early() else original(self, update, opened, now)
+        return (
+            TrainingAction.TRAIN
+            if is_in_flight and self._needs_overlap_steps()
+            else original(self, update, opened, now)
+        )
 
     patch.setattr(SyncSchedule, "next_action", late)
     return Chaos(paces=((1,), (4,)))
@@ -205,8 +209,8 @@ def only_what_is_in_flight_waits(patch: pytest.MonkeyPatch) -> Chaos:
     original = SyncSchedule.next_action
 
     def stuck(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> TrainingAction:
-        if isinstance(update, AggregateUpdate) and self.in_flight_round is None and self._too_early():
-            return TrainingAction.WAIT if self._snapshot_due(now) else TrainingAction.TRAIN
+        if isinstance(update, AggregateUpdate) and self.in_flight_round is None and self._needs_overlap_steps():
+            return TrainingAction.WAIT if self._is_snapshot_due(now) else TrainingAction.TRAIN
         return original(self, update, opened, now)
 
     patch.setattr(SyncSchedule, "next_action", stuck)

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import torch
-from loscar._attach.loaders import DataLoaderSplitter
 from processes import Process, Processes, Server, status_of, wait_until
 from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Adam, Optimizer
@@ -20,6 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
 from loscar._attach import startup
+from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar_core.errors import ConfigError
 
 pytestmark = pytest.mark.timeout(150)

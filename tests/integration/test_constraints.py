@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 import torch
-from loscar._torch.constraints import WeightConstraints
 from processes import Processes
 from torch import Tensor, nn
 
 import loscar
+from loscar._torch.weight_constraints import WeightConstraints
 
 pytestmark = pytest.mark.timeout(100)
 

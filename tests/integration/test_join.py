@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 import torch
-from loscar._torch.metadata import encode_metadata, model_metadata, tokenizer_metadata
 from processes import Processes, status_of
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import loscar
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
+from loscar._torch.model_metadata import encode_metadata, model_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
 from loscar_proto.system import memory
 

@@ -10,11 +10,11 @@ import psutil
 import pytest
 import torch
 from doc_pages import ROOT, fences
-from loscar._sync.ranks import BROADCAST_PROPERTIES
 from processes import Process, Processes, descendants, status_of, wait_until
 from rank_script import model_of
 
 import loscar
+from loscar._sync.ddp_ranks import BROADCAST_PROPERTIES
 from loscar.session import Session
 
 pytestmark = pytest.mark.timeout(200)

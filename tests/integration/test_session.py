@@ -22,15 +22,15 @@ import numpy as np
 import pytest
 import torch
 from audited_workers import free_address
-from loscar._sync.background import JoinRequest
-from loscar._sync.participant import Participant
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from torch import Tensor, nn
 
 import loscar
 from loscar._sync import connection_runner
+from loscar._sync.blocking_calls import Participant
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import ConnectionOptions
+from loscar._sync.connection_runner import JoinRequest
 from loscar._sync.event_loop import get_shared_loop
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.round_reporter import SessionHooks
@@ -524,7 +524,7 @@ def test_waiting_worker_logs_the_reason_and_the_progress(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("loscar._sync.wait_log.INITIAL_LOG_INTERVAL_S", 0.2)
-    monkeypatch.setattr("loscar._sync.participant.WAIT_POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr("loscar._sync.blocking_calls.WAIT_POLL_INTERVAL_S", 0.1)
     server = processes.server(*SERVER_FLAGS[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
         joining = pool.submit(join, server, Trainer(), "early")

@@ -16,17 +16,17 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._sync.background import JoinRequest
+from loscar._sync.blocking_calls import Participant
 from loscar._sync.connection import ConnectionOptions
+from loscar._sync.connection_runner import JoinRequest
+from loscar._sync.ddp_ranks import RankBroadcast, resolve_process_group
 from loscar._sync.log_handler import install_default_handler
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
-from loscar._sync.observer import SyncObserver
-from loscar._sync.participant import Participant
-from loscar._sync.ranks import RankBroadcast, resolve_process_group
 from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.shards import ShardedClient
+from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.metadata import encode_metadata, model_metadata
+from loscar._torch.model_metadata import encode_metadata, model_metadata
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.round_record import RoundRecord

@@ -17,9 +17,9 @@ from typing import Any, Self, TypeVar, cast
 from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar._sync.participant import Participant
-from loscar._sync.ranks import RankBroadcast, multi_rank_split_error
-from loscar._sync.session_copy import PickledSessionStub
+from loscar._sync.blocking_calls import Participant
+from loscar._sync.ddp_ranks import RankBroadcast, multi_rank_split_error
+from loscar._sync.pickled_session import PickledSessionStub
 from loscar._sync.shards import ShardedClient, read_model_values
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.optimizer_hooks import post_step_hook

@@ -119,10 +119,9 @@ def run_command(args: Namespace) -> int:
             without having joined.
     """
     require_torch()
-    from loscar._attach.process import ATTACH_ENV_VAR
-
     from loscar._attach import startup
     from loscar._attach.attach import no_optimizer_step_error
+    from loscar._attach.script_process import ATTACH_ENV_VAR
     from loscar_proto.system.signals import ShutdownSignalHandler
 
     task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}

@@ -13,13 +13,13 @@ from importlib.util import find_spec
 import numpy as np
 import pytest
 import torch
-from loscar._torch.device_sweep import sweep_indices_on_device
 from processes import Processes
 from torch import Tensor, nn
 from torch.nn import functional
 
 import loscar
 from loscar._runner.process import choose_device
+from loscar._torch.device_indices import sweep_indices_on_device
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.model_layout import Shard

@@ -21,10 +21,16 @@ from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from loscar._attach.discovery import find_model, has_stepped, is_in_open_session, live_instances, trainable_parameters
-from loscar._attach.loaders import DataLoaderSplitter
+from loscar._attach.data_loader_splitting import DataLoaderSplitter
+from loscar._attach.model_discovery import (
+    find_model,
+    has_stepped,
+    is_in_open_session,
+    live_instances,
+    trainable_parameters,
+)
 from loscar._join import join
-from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
+from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import pre_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sampler
 
-from loscar._sync.ranks import multi_rank_split_error
+from loscar._sync.ddp_ranks import multi_rank_split_error
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import torch
 
-from loscar._sync.observer import SyncObserver
+from loscar._sync.update_observer import SyncObserver
 from loscar.session import Session
 from loscar.tasks.partition import BatchIterator
 from loscar_core.errors import ConfigError

@@ -27,7 +27,7 @@ from loscar._runner.checkpoint import (
 from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar._runner.eval_snapshots import EvalSnapshot, EvalSnapshotWriter
 from loscar._runner.trainer import Trainer
-from loscar._sync.observer import SyncObserver
+from loscar._sync.update_observer import SyncObserver
 from loscar._torch.indexing import GPU_DEVICE_TYPES
 from loscar.round_record import RoundRecord
 from loscar.session import Session

@@ -16,9 +16,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from loscar._sync.mailbox import MailboxVersions, wait_for_change
 from loscar._sync.progress_log import ProgressLogger
 from loscar._sync.shards import ShardedClient
+from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.wait_log import WaitLogger
 from loscar_core.errors import (
     ConfigError,

@@ -18,10 +18,17 @@ from typing import TypeGuard
 import numpy as np
 import torch
 
-from loscar._sync.mailbox import CopyRequest, Mailbox, ModelSnapshot, PendingRound, PreparedUpdate, StagedSnapshot
-from loscar._sync.observer import SyncObserver
-from loscar._sync.prefetch import SnapshotPrefetcher, can_prefetch, canonical_round_plan
+from loscar._sync.snapshot_prefetch import SnapshotPrefetcher, can_prefetch, canonical_round_plan
 from loscar._sync.status import TrafficCounters, WorkerStatus
+from loscar._sync.thread_mailbox import (
+    CopyRequest,
+    Mailbox,
+    ModelSnapshot,
+    PendingRound,
+    PreparedUpdate,
+    StagedSnapshot,
+)
+from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, empty_bfloat16
 from loscar._torch.indexing import PreparedSelection

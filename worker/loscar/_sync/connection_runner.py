@@ -16,8 +16,8 @@ from loscar._sync.allreduce import AllReduce
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar._sync.event_loop import get_shared_loop
-from loscar._sync.observer import SyncObserver
 from loscar._sync.status import WorkerStatus
+from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import LoscarError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
+from loscar._sync.thread_mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy

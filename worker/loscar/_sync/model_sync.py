@@ -16,9 +16,9 @@ import numpy as np
 from torch import Tensor
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.mailbox import PendingRound, PreparedUpdate
+from loscar._sync.model_snapshots import SnapshotCopier
 from loscar._sync.round_reporter import RoundReporter
-from loscar._sync.snapshots import SnapshotCopier
+from loscar._sync.thread_mailbox import PendingRound, PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import copy_to_device

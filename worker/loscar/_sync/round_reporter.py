@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from loscar._sync.mailbox import PreparedUpdate, StagedSnapshot
-from loscar._sync.observer import SyncObserver
 from loscar._sync.status import WorkerStatus
+from loscar._sync.thread_mailbox import PreparedUpdate, StagedSnapshot
 from loscar._sync.training_stats import TrainingStats
+from loscar._sync.update_observer import SyncObserver
 from loscar.round_record import RoundRecord
 from loscar_core.worker.effects import AggregateUpdate
 

@@ -19,13 +19,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from loscar._sync.background import ConnectionRunner, JoinRequest
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import ConnectionOptions
-from loscar._sync.mailbox import MailboxVersions, wait_for_change
+from loscar._sync.connection_runner import ConnectionRunner, JoinRequest
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.round_reporter import RoundReporter, SessionHooks
 from loscar._sync.status import WorkerStatus
+from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.training_stats import TrainingStats, describe_device
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError, RunFinishedError

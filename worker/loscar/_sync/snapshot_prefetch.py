@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
 
-from loscar._sync.mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
+from loscar._sync.thread_mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import PreparedSelection
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan

@@ -3,7 +3,7 @@
 CPUs, GPUs and PyTorch versions round differently, so even a constant table that each worker computes can differ between
 workers. Buffers are therefore sent with the model, and averaged if training changes them. The protocol calls all such
 synchronized tensors *buffers*, including small frozen parameters. Tensors that are too large to send are only compared;
-see `loscar._torch.frozen`.
+see `loscar._torch.frozen_fingerprints`.
 """
 
 from __future__ import annotations

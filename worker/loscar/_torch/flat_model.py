@@ -21,9 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec
-from loscar._torch.change_detection import ModelChangeDetector
-from loscar._torch.constraints import WeightConstraints
-from loscar._torch.frozen import fingerprint_tensors
+from loscar._torch.frozen_fingerprints import fingerprint_tensors
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import (
     GPU_DEVICE_TYPES,
@@ -35,7 +33,9 @@ from loscar._torch.indexing import (
     read_at,
     write_at,
 )
+from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
+from loscar._torch.weight_constraints import WeightConstraints
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.global_model_replica import Floats

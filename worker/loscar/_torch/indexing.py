@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from loscar._torch.device_sweep import sweep_indices_on_device
+from loscar._torch.device_indices import sweep_indices_on_device
 
 CPU_DEVICE = torch.device("cpu")
 

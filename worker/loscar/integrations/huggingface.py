@@ -17,11 +17,11 @@ from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from loscar._attach.loaders import DataLoaderSplitter
+from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._join import join
 from loscar._runner.checkpoint import save_worker_checkpoint
-from loscar._sync.participant import DRAIN_TIMEOUT_S
-from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
+from loscar._sync.blocking_calls import DRAIN_TIMEOUT_S
+from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 

@@ -11,9 +11,9 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 
-from loscar._attach.loaders import DataLoaderSplitter
+from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._join import join
-from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
+from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 

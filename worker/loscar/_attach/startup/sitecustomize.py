@@ -31,7 +31,7 @@ class TorchImportHook:
 
             def execute_and_attach(module: ModuleType) -> None:
                 execute(module)
-                from loscar._attach.process import attach_process
+                from loscar._attach.script_process import attach_process
 
                 attach_process()
 
