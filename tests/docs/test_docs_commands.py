@@ -143,7 +143,7 @@ def finish(step: Step, process: Process) -> None:
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.timeout(300)
 def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
-    folder, port, ticket = tmp_path / "here", free_port(), ""
+    folder, port, join_url = tmp_path / "here", free_port(), ""
     folder.mkdir()
     guide = ROOT / "docs" / "guides" / "experiments.md"
     for file, marker in SAVED_FILES.items():
@@ -163,10 +163,10 @@ def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
             for own, process in background:
                 finish(own, process)
         else:
-            process = processes.line(command_of(step, port), folder, LOSCAR_JOIN=ticket)
+            process = processes.line(command_of(step, port), folder, LOSCAR_JOIN=join_url)
             if step.says or step.behind:
                 process.says(step.says)
-                ticket = "".join(re.findall(r"--join (\S+)", process.out)) or ticket
+                join_url = "".join(re.findall(r"--join (\S+)", process.out)) or join_url
                 background.append((step, process))
             else:
                 finish(step, process)
