@@ -47,7 +47,7 @@ class ConfigError(LoscarError):
     summary = "an option or a setting is invalid"
     exit_code = 3
     grpc_status = "INVALID_ARGUMENT"
-    hint = "correct the option named above; `loscar COMMAND --help` lists the accepted values"
+    hint = "change the setting or the call that the message describes"
 
 
 class UnknownTaskError(ConfigError):
@@ -162,9 +162,8 @@ class ModelMismatchError(ProtocolError):
     exit_code = 5
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "build the same model on every worker, and load the same pretrained weights before joining. List a frozen "
-        "tensor that changes during training or differs between processes in join(extra_buffers=…). If workers load "
-        "an adapter's base model in different dtypes, all of them must join with sync_frozen=False"
+        "all workers must build the same model from the same pretrained weights; if frozen tensors differ on purpose, "
+        "see `extra_buffers` and `sync_frozen` of loscar.join"
     )
 
 

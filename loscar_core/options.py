@@ -81,4 +81,4 @@ def check_bounds(config: Any) -> None:
     for name, dataclass_field, declared in iter_options(config):
         number = getattr(config, dataclass_field.name)
         if isinstance(number, int | float) and not declared.allows(number):
-            raise ConfigError(f"{name.replace('_', ' ')} {number} is outside {declared.bounds}")
+            raise ConfigError(f"{name.replace('_', ' ')} must be in {declared.bounds}, got {number}")

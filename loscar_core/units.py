@@ -27,15 +27,13 @@ def _parse_quantity(what: str, text: str, units: dict[str, Decimal], expected: s
     match = _NUMBER.fullmatch(text.strip())
     unit = match and units.get(match[2], units.get(match[2].lower()))
     if not match or not unit:
-        raise ConfigError(f"{what} {text!r} is not {expected}")
+        raise ConfigError(f"{what} must be {expected}, got {text!r}")
     return Decimal(match[1]) * unit
 
 
 def read_duration(what: str, text: str) -> float:
     """Parse a duration such as `15ms` into seconds, the default unit. Raise ConfigError, naming `what`, if invalid."""
-    return float(
-        _parse_quantity(what, text, _DURATIONS, "a duration: write a number and us, ms, s, m, h or d, such as 15ms")
-    )
+    return float(_parse_quantity(what, text, _DURATIONS, "a duration such as 15ms (units: us, ms, s, m, h or d)"))
 
 
 def read_count(what: str, text: str) -> Decimal:
@@ -45,13 +43,13 @@ def read_count(what: str, text: str) -> Decimal:
 
 def read_size(what: str, text: str) -> Decimal:
     """Parse a size such as `20GB` or `16MiB` into bytes. Raise ConfigError, naming `what`, if it is invalid."""
-    return _parse_quantity(what, text, _SIZES, "a number of bytes, such as 20GB")
+    return _parse_quantity(what, text, _SIZES, "a number of bytes such as 20GB")
 
 
 def read_rate(what: str, text: str) -> float:
     """Parse a rate such as `20mbit` or `2MB/s` into bytes per second. Raise ConfigError, naming `what`, if invalid."""
     units = "bit, kbit, mbit or gbit, or B/s, kB/s, MB/s or GB/s"
-    return float(_parse_quantity(what, text, _RATES, f"a rate: write a number and {units}, such as 20mbit"))
+    return float(_parse_quantity(what, text, _RATES, f"a rate such as 20mbit (units: {units})"))
 
 
 def _format_exactly(amount: float, units: dict[str, Decimal], names: tuple[str, ...]) -> str:

@@ -121,7 +121,9 @@ def python(code: str, blocked: set[str] = frozenset()) -> str:  # type: ignore[a
 
 def test_import_works_without_torch_but_join_requires_it() -> None:
     code = "import loscar\ntry:\n    loscar.join\nexcept ModuleNotFoundError as error:\n    print(error)"
-    assert python(code, {"torch"}) == "loscar.join needs PyTorch: pip install 'loscar[worker]'\n"
+    assert (
+        python(code, {"torch"}) == "loscar.join needs PyTorch; in your clone of LOSCAR, run: pip install '.[worker]'\n"
+    )
 
 
 def test_help_imports_no_heavy_packages() -> None:
@@ -138,10 +140,8 @@ except SystemExit as done:
     status, loaded = json.loads(text.splitlines()[-1])
     assert status == 0
     assert not set(loaded) & {*GRPC, *TORCH, "numpy", "safetensors", "uvloop", "asyncio", "rich", "msgspec", "aiohttp"}
-    for cls in all_errors():
-        assert cls.exit_code == LoscarError.exit_code or f"  {cls.exit_code:<4} " in text, cls.__name__
     for command in ["run", "server", "worker", "status", "evaluate", "link"]:
-        assert f"\n    {command} " in text
+        assert f"\n  {command} " in text
 
 
 def test_exit_codes_distinguish_errors() -> None:
@@ -212,7 +212,7 @@ print("status", main({arguments!r}))
 """
     text = python(code)
     assert "status 3" in text
-    assert "loscar[worker]" in text
+    assert "pip install '.[worker]'" in text
 
 
 HANGING = """

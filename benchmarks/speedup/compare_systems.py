@@ -13,7 +13,7 @@ alone. The fraction of steps that overran shows how busy this machine was.
     sudo python benchmarks/speedup/compare_systems.py --slowdown 1,4,10,10           a fleet with one fast machine
 
 Requires Linux and root; `loss_gain.py` compares LOSCAR with one machine without root. The other systems need `pip
-install 'loscar[race]'`. GradientMail and forgather also need Python 3.12, MinIO on the PATH, `pip install
+install '.[race]'`. GradientMail and forgather also need Python 3.12, MinIO on the PATH, `pip install
 'gradientmail[s3]'`, and forgather's src directory on the PYTHONPATH.
 """
 

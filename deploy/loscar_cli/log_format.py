@@ -2,7 +2,8 @@
 
 A JSON line has the fields `time` (ISO 8601, UTC), `level`, `logger`, `message`, `role`, `run`, `run_id` and `worker`
 (null until known), and `exception` if there is a traceback. In JSON mode, Python warnings, uncaught exceptions and the
-error that ends a command (with `hint` and `exit_code`) are logged too.
+error that ends a command (with `hint` and `exit_code`) are logged too. With the format "auto", that error stays text
+if standard input is a terminal.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ class JsonFormatter(logging.Formatter):
 
 
 _json_formatter: JsonFormatter | None = None
+_report_errors_as_json = False
 
 
 def default_format() -> str:
@@ -80,7 +82,7 @@ def configure(level: str, style: str) -> None:
     Raises:
         ConfigError: If `style` is not one of these values.
     """
-    global _json_formatter
+    global _json_formatter, _report_errors_as_json
     if style not in FORMATS:
         raise ConfigError(f"{FORMAT_ENV_VAR}={style}: it must be one of {', '.join(FORMATS)}")
     handler = TqdmLogHandler()
@@ -89,6 +91,8 @@ def configure(level: str, style: str) -> None:
         logging.basicConfig(level=level.upper(), handlers=[handler])
         return
     _json_formatter = JsonFormatter()
+    # A person who pipes the log, as in `loscar server 2>&1 | tee log`, still has to read why the command failed.
+    _report_errors_as_json = style == "json" or not os.isatty(0)
     handler.setFormatter(_json_formatter)
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     logging.captureWarnings(True)
@@ -109,7 +113,7 @@ def stdout_is_collected() -> bool:
 
 def report_error(error: LoscarError) -> None:
     """Print or log the error that ends the command, together with its hint."""
-    if _json_formatter is not None:
+    if _json_formatter is not None and _report_errors_as_json:
         log.error("%s", error, extra={"hint": error.hint, "exit_code": error.exit_code})
         return
     print(f"loscar: {error}", file=sys.stderr)

@@ -54,11 +54,11 @@ def parse_seconds(option: str, text: str, *, positive: bool = False) -> float:
     """Parse a non-negative duration such as "15ms", "2.5s" or "10m" into seconds. `positive` also rejects 0."""
     value = read_duration(option, text)
     if value > _MAX_DURATION_S:
-        raise ConfigError(f"{option} {text!r} is longer than 30 years")
+        raise ConfigError(f"{option} must be at most 30 years, got {text!r}")
     if value < 0:
-        raise ConfigError(f"{option} {text!r} is below 0")
+        raise ConfigError(f"{option} must be at least 0, got {text!r}")
     if positive and value == 0:
-        raise ConfigError(f"{option} {text!r} must be above 0")
+        raise ConfigError(f"{option} must be greater than 0, got {text!r}")
     return value
 
 
@@ -66,11 +66,11 @@ def parse_int(option: str, text: str, minimum: int = 0, maximum: int = _MAX_INT,
     """Parse an integer in [minimum, maximum], such as "1e6" or "124M". `in_bytes` also accepts sizes such as "20GB"."""
     value = read_size(option, text) if in_bytes else read_count(option, text)
     if value != value.to_integral_value():
-        raise ConfigError(f"{option} {text!r} is not an integer")
+        raise ConfigError(f"{option} must be an integer, got {text!r}")
     if value < minimum:
-        raise ConfigError(f"{option} {text!r} is below {minimum}")
+        raise ConfigError(f"{option} must be at least {minimum}, got {text!r}")
     if value > maximum:
-        raise ConfigError(f"{option} {text!r} is above {maximum}")
+        raise ConfigError(f"{option} must be at most {maximum}, got {text!r}")
     return int(value)
 
 
@@ -79,9 +79,9 @@ def parse_float(option: str, text: str) -> float:
     try:
         value = float(text)
     except ValueError:
-        raise ConfigError(f"{option} {text!r} is not a number") from None
+        raise ConfigError(f"{option} must be a number, got {text!r}") from None
     if not math.isfinite(value):
-        raise ConfigError(f"{option} {text!r} is not a finite number")
+        raise ConfigError(f"{option} must be a finite number, got {text!r}")
     return value
 
 
@@ -89,7 +89,7 @@ def parse_positive_float(option: str, text: str) -> float:
     """Parse a finite number greater than 0."""
     value = parse_float(option, text)
     if value <= 0:
-        raise ConfigError(f"{option} {text!r} is not above 0")
+        raise ConfigError(f"{option} must be greater than 0, got {text!r}")
     return value
 
 
@@ -100,14 +100,14 @@ def parse_steps_or_auto(option: str, text: str | None) -> int | None:
     try:
         return parse_int(option, text)
     except ConfigError:
-        raise ConfigError(f"{option} {text!r} is neither a number of steps nor auto") from None
+        raise ConfigError(f"{option} must be a number of steps or auto, got {text!r}") from None
 
 
 def split_per_worker(option: str, text: str, count: int) -> list[str]:
     """Split a comma-separated list into one string for each of `count` workers. A single value applies to all."""
     values = [item.strip() for item in text.split(",")]
     if len(values) not in (1, count):
-        raise ConfigError(f"{option} {text!r} has {len(values)} values for {count} workers: give one, or one for each")
+        raise ConfigError(f"{option} must be one value, or one for each of the {count} workers, got {text!r}")
     return values if len(values) == count else values * count
 
 
@@ -115,7 +115,7 @@ def parse_slowdowns(text: str, count: int) -> list[float]:
     """Parse `--slowdown` into one factor, at least 1, for each of `count` workers."""
     values = [parse_float("--slowdown", item) for item in split_per_worker("--slowdown", text, count)]
     if min(values) < 1:
-        raise ConfigError(f"--slowdown {text!r} is below 1: a machine can only be made slower")
+        raise ConfigError(f"--slowdown must be at least 1, got {text!r}")
     return values
 
 
@@ -193,9 +193,9 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
             return parse_seconds(flag, text, positive=spec.exclusive_minimum == 0)
         value = parse_float(flag, text)
         if spec.minimum is not None and value < spec.minimum:
-            raise ConfigError(f"{flag} {text!r} is below {spec.minimum:g}")
+            raise ConfigError(f"{flag} must be at least {spec.minimum:g}, got {text!r}")
         if not spec.allows(value):
-            raise ConfigError(f"{flag} {text} is outside {spec.bounds}")
+            raise ConfigError(f"{flag} must be in {spec.bounds}, got {text}")
         return value
     return reject_empty(flag, text) if types[-1] is str else parse_enum(types[0], flag, text)
 
@@ -253,6 +253,7 @@ def to_arguments(settings: Mapping[str, Any]) -> list[str]:
 
 
 TIMEOUT_OPTIONS = ("start_delay", "worker_timeout", "round_timeout", "recovery_timeout")
+LENGTH_OPTIONS = ("duration", "max_steps", "rounds")
 TASK_OPTIONS = ("task", "data_dir", "lr", "partition")
 
 
@@ -263,7 +264,7 @@ def expand_config_file(arguments: Sequence[str]) -> list[str]:
         ConfigError: If the file cannot be read or is not valid TOML.
     """
     finder = ArgumentParser(add_help=False, allow_abbrev=False)
-    finder.add_argument("--config", type=Path)
+    finder.add_argument("--config", type=Path, nargs="?")  # The command's parser reports a missing value.
     parsed, rest = finder.parse_known_args(arguments)
     if parsed.config is None or not rest:
         return list(arguments)
@@ -278,7 +279,8 @@ def add_run_config(parser: ArgumentParser, *exclude: str) -> None:
     """Declare the options of `RunConfig`, except those named in `exclude`."""
     from loscar_core.protocol.config import RunConfig
 
-    add_fields(parser.add_argument_group("run"), RunConfig, exclude=exclude)
+    add_fields(parser.add_argument_group("run length"), RunConfig, *LENGTH_OPTIONS, exclude=exclude)
+    add_fields(parser.add_argument_group("synchronization"), RunConfig, exclude=(*LENGTH_OPTIONS, *exclude))
 
 
 def add_timeouts(parser: ArgumentParser) -> None:
@@ -291,7 +293,7 @@ def add_task(parser: ArgumentParser, *, per_worker: bool = False) -> None:
     """Declare the options that select the training task. With `per_worker`, `--batch-size` accepts a list."""
     from loscar._runner.config import WorkerOptions
 
-    group = parser.add_argument_group("task")
+    group = parser.add_argument_group("built-in tasks")
     add_fields(group, WorkerOptions, *TASK_OPTIONS, *(() if per_worker else ("batch_size",)))
     if per_worker:
         group.add_argument(
@@ -340,7 +342,7 @@ def add_json(parser: ArgumentParser, text: str = "print the result as JSON") -> 
 
 def add_monitoring(parser: ArgumentParser) -> None:
     """Declare `--metrics` and `--log-format`."""
-    group = parser.add_argument_group("monitoring")
+    group = parser.add_argument_group("logging and metrics")
     group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port")
     text = "auto means text on a terminal and JSON lines otherwise (default: $LOSCAR_LOG_FORMAT, else auto)"
     group.add_argument("--log-format", choices=FORMATS, help=text)
@@ -410,7 +412,7 @@ def parse_enum(cls: type[E], option: str, text: str) -> E:
         return cls(text)
     except ValueError:
         choices = ", ".join(str(member.value) for member in cls)
-        raise ConfigError(f"{option} {text!r} is not one of {choices}") from None
+        raise ConfigError(f"{option} must be one of {choices}, got {text!r}") from None
 
 
 def read_server_limits(args: Namespace) -> ServerLimits:

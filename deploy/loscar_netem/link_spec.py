@@ -34,7 +34,7 @@ _MAX_EVENT_TIME_S = 30 * 86_400.0
 
 def _check_duration(label: str, value_s: float, max_s: float) -> None:
     if not 0 <= value_s <= max_s:
-        raise ConfigError(f"link: {label} of {value_s:g} s is outside 0 s to {max_s:.0f} s (a bare number is seconds)")
+        raise ConfigError(f"link: {label} must be 0 s to {max_s:.0f} s, got {value_s:g} s (a bare number is seconds)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +61,9 @@ class OneWayLinkSpec:
         _check_duration("a delay", self.delay_s, _MAX_DELAY_S)
         _check_duration("a jitter", self.jitter_s, _MAX_DELAY_S)
         if self.rate_bytes_per_s is not None and not 1 <= self.rate_bytes_per_s <= 1e12:
-            raise ConfigError(f"link: a rate of {self.rate_bytes_per_s:g} bytes per second is outside 8bit to 8000gbit")
+            raise ConfigError(f"link: a rate must be 8bit to 8000gbit, got {self.rate_bytes_per_s:g} bytes per second")
         if self.distribution not in _DISTRIBUTIONS:
-            raise ConfigError(f"link: dist {self.distribution!r} is not one of {', '.join(_DISTRIBUTIONS)}")
+            raise ConfigError(f"link: dist must be one of {', '.join(_DISTRIBUTIONS)}, got {self.distribution!r}")
 
     @property
     def max_delay_s(self) -> float:
@@ -127,7 +127,7 @@ class LinkSpec:
         if bare_value := re.fullmatch(r"[\d.]+ ?([um]?s|([kmg]?b).*)", item, re.IGNORECASE):
             item = f"{'rate' if bare_value[2] else 'rtt'}={item}"
         key, _, value = (part.strip() for part in item.partition("="))
-        key, label = key.lower(), f"link: {item}:"
+        key, label = key.lower(), f"link: {key}"
         sides = [side for side in ("up", "down") if key.endswith(side)] or ["up", "down"]
         change: dict[str, Any]
         match key.removesuffix("up").removesuffix("down").removesuffix("-"):

@@ -33,7 +33,7 @@ def parse_method(text: str) -> Method:
     name, _, options = text.partition(":")
     method_class = METHODS.get(name.strip())
     if method_class is None:
-        raise ConfigError(f"method {name.strip()!r} is not one of {', '.join(METHODS)}, nor package.module:Class")
+        raise ConfigError(f"method must be one of {', '.join(METHODS)} or package.module:Class, got {name.strip()!r}")
     return parse_options(method_class, options)
 
 

@@ -187,7 +187,7 @@ def parse_options(method_class: type[Method], text: str) -> Method:
         try:
             arguments[field] = _parse_value(type_, value.strip())
         except ValueError as error:
-            raise ConfigError(f"method {method_class.name}: {key.strip()}={value.strip()} {error}") from None
+            raise ConfigError(f"method {method_class.name}: {key.strip()} {error}, got {value.strip()!r}") from None
     return method_class(**arguments)
 
 
@@ -212,20 +212,20 @@ def _parse_value(annotation: Any, text: str) -> Any:
         return None if text.lower() == "none" else _parse_value(required, text)
     if annotation is bool:
         if text.lower() not in _BOOLEANS:
-            raise ValueError("is not true or false")
+            raise ValueError("must be true or false")
         return _BOOLEANS[text.lower()]
     is_literal = typing.get_origin(annotation) is typing.Literal
     if is_literal or isinstance(annotation, EnumType):
         choices = {unquote(_format_value(choice)): choice for choice in (arguments if is_literal else annotation)}
         if unquote(text) not in choices:
-            raise ValueError(f"is not one of {', '.join(choices)}")
+            raise ValueError(f"must be one of {', '.join(choices)}")
         return choices[unquote(text)]
     if annotation not in (int, float, str):
         raise ValueError(f"has the type {annotation}, but options must be bool, int, float, str, an enum or a Literal")
     try:
         return annotation(unquote(text))
     except ValueError:
-        raise ValueError("is not an integer" if annotation is int else "is not a number") from None
+        raise ValueError("must be an integer" if annotation is int else "must be a number") from None
 
 
 def _enum_value(value: Any) -> Any:

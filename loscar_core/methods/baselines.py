@@ -67,7 +67,7 @@ class OverlapLocalSgd(Method):
 
     def __post_init__(self) -> None:
         if not 0 < self.alpha <= 1:
-            raise ConfigError(f"method overlap-local-sgd: alpha={self.alpha:g} is outside (0, 1]")
+            raise ConfigError(f"method overlap-local-sgd: alpha must be in (0, 1], got {self.alpha:g}")
 
     def merge(self, merge_input: MergeInput) -> Merge:
         # This applies even if the average does not contain this worker's contribution.
@@ -94,7 +94,9 @@ class Blend(Method):
 
     def __post_init__(self) -> None:
         if not 0 <= self.keep < 1:
-            raise ConfigError(f"method blend: keep={self.keep:g} is outside [0, 1): nothing would ever be averaged")
+            raise ConfigError(
+                f"method blend: keep must be in [0, 1), got {self.keep:g}: nothing would ever be averaged"
+            )
 
     def merge(self, merge_input: MergeInput) -> Merge:
         # This applies even if the average does not contain this worker's contribution.

@@ -81,10 +81,10 @@ class Dppf(Method):
     def __post_init__(self) -> None:
         if not 0 < self.alpha <= 1:
             raise ConfigError(
-                f"method dppf: alpha={self.alpha:g} is outside (0, 1]: the workers would not keep together"
+                f"method dppf: alpha must be in (0, 1], got {self.alpha:g}: the workers would not keep together"
             )
         if not (math.isfinite(self.push) and self.push >= 0):
-            raise ConfigError(f"method dppf: lambda={self.push:g} is not a number of at least 0")
+            raise ConfigError(f"method dppf: lambda must be at least 0, got {self.push:g}")
         if self.push / self.alpha > MAX_VALLEY_WIDTH:
             raise ConfigError(
                 f"method dppf: lambda/alpha = {self.push / self.alpha:g}, the distance at which the workers are held, "

@@ -66,7 +66,7 @@ class MixVr(Method):
 
     def __post_init__(self) -> None:
         if not 0 < self.sync_fraction < 1:
-            raise ConfigError(f"method mixvr: sync_fraction={self.sync_fraction:g} is outside (0, 1)")
+            raise ConfigError(f"method mixvr: sync_fraction must be in (0, 1), got {self.sync_fraction:g}")
         if not 0 < self.budget <= MAX_MINIBATCHES_PER_ROUND:
             raise ConfigError(
                 f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{MAX_MINIBATCHES_PER_ROUND:g}"
@@ -79,7 +79,7 @@ class MixVr(Method):
             )
         for name, value in (("gamma", self.gamma), ("beta", self.beta)):
             if not 0 < value <= 1:
-                raise ConfigError(f"method mixvr: {name}={value:g} is outside (0, 1]")
+                raise ConfigError(f"method mixvr: {name} must be in (0, 1], got {value:g}")
 
     @property
     def averaging_batches(self) -> int:

@@ -93,7 +93,9 @@ class ServerLimits:
         if self.init_from_worker is not None and self.initial_model is not None:
             raise ConfigError("--init-from and --init-from-worker both choose the initial model; use only one of them")
         if self.min_workers is not None and self.min_workers > self.max_workers:
-            raise ConfigError(f"--min-workers {self.min_workers} is above --max-workers {self.max_workers}")
+            raise ConfigError(
+                f"--min-workers must be at most --max-workers ({self.max_workers}), got {self.min_workers}"
+            )
         for name in ("heartbeat_s", "deadline_latency_factor"):
             if not getattr(self, name) > 0:
                 raise ConfigError(f"{name} must be positive, got {getattr(self, name)}")

@@ -139,6 +139,7 @@ class LogLine:
 
     text: str
     is_warning: bool = False
+    is_debug: bool = False
 
 
 ServerEffect = (

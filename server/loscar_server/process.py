@@ -38,6 +38,7 @@ from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.initial_model import InitialModelFile
+from loscar_server.progress_log import log_progress
 from loscar_server.resume import StartState, load_start_state
 from loscar_server.service import ParameterService
 from loscar_server.sockets import raise_connection_limit
@@ -72,6 +73,8 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
             return logging.INFO, f"run finished: {reason}"
         case fx.SteppedDown(detail):
             return logging.WARNING, f"stepping down: {detail}"
+        case fx.LogLine(text, is_debug=True):
+            return logging.DEBUG, text
         case fx.LogLine(text, is_warning):
             return logging.WARNING if is_warning else logging.INFO, text
         case _:
@@ -218,7 +221,8 @@ class ServerProcess:
         monitor = asyncio.create_task(
             self.service.admission.monitor_connections(bound_port), name="monitor connections"
         )
-        self._tasks = [self._timer_task, monitor]
+        progress = asyncio.create_task(log_progress(self.service.current_status), name="progress log")
+        self._tasks = [self._timer_task, monitor, progress]
         if self._saver is not None:
             self._tasks.append(asyncio.create_task(self._saver.run(), name="checkpoints"))
         self.address = format_address(host, bound_port)

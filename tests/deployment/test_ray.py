@@ -192,7 +192,7 @@ class Driver:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed: pip install 'loscar[ray]'")
+@pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed: pip install '.[ray]'")
 class TestOnACluster:
     def test_run_on_heterogeneous_nodes(self, processes: Processes, cluster: Cluster, tmp_path: Path) -> None:
         """The run writes a complete run directory, and its token appears in no file or command line."""
@@ -209,7 +209,9 @@ class TestOnACluster:
         assert all(steps > 0 for steps in driver.summary["steps"])
         names = {str(p.relative_to(out)) for p in out.rglob("*") if p.is_file()}
         files = {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
-        assert names == files | {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json"}
+        report = {name for name in names if name.startswith("report/")}
+        assert "report/report.html" in report
+        assert names - report == files | {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json"}
         wait_until(lambda: not cluster.actors(), "all actors exit", TIMEOUT_S)
         assert not list(cluster.directory.glob("loscar-*"))
         for path in [p for p in [*(cluster.directory / "ray").rglob("*"), *out.rglob("*")] if p.is_file()]:

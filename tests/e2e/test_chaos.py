@@ -28,7 +28,7 @@ def test_short_chaos_run_loses_no_contributions(processes: Processes, settings: 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "message"),
-    [("--seconds=-1", "--seconds '-1' is below 0"), ("--faults=0", "--faults 0 is outside (0, ∞)")],
+    [("--seconds=-1", "--seconds must be at least 0, got '-1'"), ("--faults=0", "--faults must be in (0, ∞), got 0")],
 )
 def test_invalid_option_is_rejected(processes: Processes, option: str, message: str) -> None:
     run = processes.python("-m", "chaos_run", option, PYTHONPATH=str(HARNESS))

@@ -18,8 +18,8 @@ import pytest
 from paths import HARNESS
 from processes import DEADLINE_S, Processes, Server, wait_until
 
-playwright = pytest.importorskip("playwright.sync_api", reason="no browser driver: pip install 'loscar[browser]'")
-axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip install 'loscar[browser]'")
+playwright = pytest.importorskip("playwright.sync_api", reason="no browser driver: pip install '.[browser]'")
+axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip install '.[browser]'")
 
 TOKEN = "open-sesame"
 RUN = ["--local-steps", "3", "--density", "0.5", "--seed", "5", "--token", TOKEN, "--dashboard", "127.0.0.1:0"]

@@ -63,7 +63,10 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
         assert captured.out == ""
         cause, hint = captured.err.splitlines()
         assert cause.startswith("loscar: ")
-        assert hint.removeprefix("  ") in {e.hint for e in all_errors() if e.exit_code == code} | SPECIFIC_HINTS
+        hints = {e.hint for e in all_errors() if e.exit_code == code} | SPECIFIC_HINTS
+        if cause.startswith("loscar: --"):
+            hints.add(f"correct this option; `loscar {arguments[0]} --help-all` describes it")
+        assert hint.removeprefix("  ") in hints
         assert psutil.Process().children() == children
         return cause.removeprefix("loscar: ")
 
@@ -77,35 +80,38 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--density 0", "--density 0 is outside (0, 1]"),
-        ("--density -1", "--density -1 is outside (0, 1]"),
-        ("--density 3", "--density 3 is outside (0, 1]"),
-        ("--density nan", "--density 'nan' is not a finite number"),
-        ("--density much", "--density 'much' is not a number"),
-        ("--coordinates 0", "--coordinates '0' is below 1"),
-        ("--wire-dtype float8", "--wire-dtype 'float8' is not one of float32, bfloat16, float16, int8"),
+        ("--density 0", "--density must be in (0, 1], got 0"),
+        ("--density -1", "--density must be in (0, 1], got -1"),
+        ("--density 3", "--density must be in (0, 1], got 3"),
+        ("--density nan", "--density must be a finite number, got 'nan'"),
+        ("--density much", "--density must be a number, got 'much'"),
+        ("--coordinates 0", "--coordinates must be at least 1, got '0'"),
+        (
+            "--wire-dtype float8",
+            "--wire-dtype must be one of float32, bfloat16, float16, int8, int4, int2, got 'float8'",
+        ),
         ("--selection topk --method dppf", "--selection topk is not for method dppf"),
-        ("--selection tail", "--selection 'tail' is not one of"),
-        ("--merge blend", "merge 'blend' is not one of delay-corrected, overwrite"),
-        ("--method dpf", "method 'dpf' is not one of loscar, dppf, mixvr"),
-        ("--method dppf:alpha=2", "method dppf: alpha=2 is outside (0, 1]"),
+        ("--selection tail", "--selection must be one of"),
+        ("--merge blend", "--merge must be one of delay-corrected, overwrite, got 'blend'"),
+        ("--method dpf", "method must be one of loscar, dppf, mixvr"),
+        ("--method dppf:alpha=2", "method dppf: alpha must be in (0, 1], got 2"),
         ("--method dppf --merge overwrite", "--merge is a setting of --method loscar"),
         ("--method local-sgd --overlap-steps 2", "--overlap-steps 2 is not local-sgd, which has 0"),
         ("--method mixvr:budget=1", "both must be at least 1"),
-        ("--final-round sparse", "--final-round 'sparse' is not one of dense, none"),
+        ("--final-round sparse", "--final-round must be one of dense, none, got 'sparse'"),
         ("--local-steps 0 --overlap-steps 0", "would average without ever training"),
-        ("--local-steps many", "--local-steps 'many' is neither a number of steps nor auto"),
-        ("--overlap-steps 1.5", "--overlap-steps '1.5' is neither a number of steps nor auto"),
-        ("--duration 10w", "--duration '10w' is not a duration: write a number and us, ms, s, m, h or d"),
-        ("--duration=-5s", "--duration '-5s' is below 0"),
-        ("--duration 0s", "--duration '0s' must be above 0"),
-        ("--duration 999999h", "--duration '999999h' is longer than 30 years"),
-        ("--sync-interval 0ms", "--sync-interval '0ms' must be above 0"),
-        ("--rounds 0", "--rounds '0' is below 1"),
-        ("--rounds 1e30", "--rounds '1e30' is above 9223372036854775807"),
-        ("--rounds inf", "--rounds 'inf' is not an integer"),
-        ("--max-steps 1.5", "--max-steps '1.5' is not an integer"),
-        ("--seed -1", "--seed '-1' is below 0"),
+        ("--local-steps many", "--local-steps must be a number of steps or auto, got 'many'"),
+        ("--overlap-steps 1.5", "--overlap-steps must be a number of steps or auto, got '1.5'"),
+        ("--duration 10w", "--duration must be a duration such as 15ms (units: us, ms, s, m, h or d), got '10w'"),
+        ("--duration=-5s", "--duration must be at least 0, got '-5s'"),
+        ("--duration 0s", "--duration must be greater than 0, got '0s'"),
+        ("--duration 999999h", "--duration must be at most 30 years, got '999999h'"),
+        ("--sync-interval 0ms", "--sync-interval must be greater than 0, got '0ms'"),
+        ("--rounds 0", "--rounds must be at least 1, got '0'"),
+        ("--rounds 1e30", "--rounds must be at most 9223372036854775807, got '1e30'"),
+        ("--rounds inf", "--rounds must be an integer, got 'inf'"),
+        ("--max-steps 1.5", "--max-steps must be an integer, got '1.5'"),
+        ("--seed -1", "--seed must be at least 0, got '-1'"),
     ],
 )
 def test_invalid_run_option_is_rejected(run_failing: RunFailing, command: str, options: str, message: str) -> None:
@@ -132,27 +138,33 @@ def test_every_duration_and_size_option_uses_the_common_parser(run_failing: RunF
     for action in commands[command]._actions:
         if action.metavar in ("TIME", "BYTES"):
             [option] = action.option_strings
-            kind = "a duration" if action.metavar == "TIME" else "a number of bytes"
-            assert f"{option} 'soon' is not {kind}" in run_failing(3, command, *BASE_ARGUMENTS[command], option, "soon")
+            kind = (
+                "a duration such as 15ms (units: us, ms, s, m, h or d)"
+                if action.metavar == "TIME"
+                else "a number of bytes such as 20GB"
+            )
+            assert f"{option} must be {kind}, got 'soon'" in run_failing(
+                3, command, *BASE_ARGUMENTS[command], option, "soon"
+            )
 
 
 @pytest.mark.parametrize("command", ["run --json", "simulate --json"])
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--workers 0", "--workers '0' is below 1"),
+        ("--workers 0", "--workers must be at least 1, got '0'"),
         ("--link sloth", "link: unknown item 'sloth': use one of none, lan, wan"),
-        ("--link rtt=200", "link: a delay of 100 s is outside 0 s to 60 s (a bare number is seconds)"),
+        ("--link rtt=200", "link: a delay must be 0 s to 60 s, got 100 s (a bare number is seconds)"),
         ("--link wan;lan;none", "link: 3 specs given for 4 workers"),
-        ("--slowdown 1,2,3", "--slowdown '1,2,3' has 3 values for 4 workers: give one, or one for each"),
-        ("--slowdown 1,1,1,x", "--slowdown 'x' is not a number"),
-        ("--slowdown 0.5", "--slowdown '0.5' is below 1: a machine can only be made slower"),
-        ("--slowdown nan", "--slowdown 'nan' is not a finite number"),
-        ("--step-time fast", "--step-time 'fast' is not a duration"),
-        ("--target-loss nan", "--target-loss 'nan' is not a finite number"),
-        ("--batch-size 0", "--batch-size '0' is below 1"),
-        ("--lr nan", "--lr 'nan' is not a finite number"),
-        ("--device cpu,cpu", "--device 'cpu,cpu' has 2 values for 4 workers"),
+        ("--slowdown 1,2,3", "--slowdown must be one value, or one for each of the 4 workers, got '1,2,3'"),
+        ("--slowdown 1,1,1,x", "--slowdown must be a number, got 'x'"),
+        ("--slowdown 0.5", "--slowdown must be at least 1, got '0.5'"),
+        ("--slowdown nan", "--slowdown must be a finite number, got 'nan'"),
+        ("--step-time fast", "--step-time must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'fast'"),
+        ("--target-loss nan", "--target-loss must be a finite number, got 'nan'"),
+        ("--batch-size 0", "--batch-size must be at least 1, got '0'"),
+        ("--lr nan", "--lr must be a finite number, got 'nan'"),
+        ("--device cpu,cpu", "--device must be one value, or one for each of the 4 workers, got 'cpu,cpu'"),
     ],
 )
 def test_invalid_emulation_option_is_rejected(
@@ -173,11 +185,11 @@ def test_invalid_emulation_option_is_rejected(
         ("--advertise a --token t", "--advertise is for join URLs, which other security options disable"),
         ("--resume", "--resume needs --checkpoint-dir"),
         ("--checkpoint-dir DIR/file", "checkpoints in DIR/file: File exists"),
-        ("--checkpoint-dir DIR --checkpoint-every 0s", "--checkpoint-every '0s' must be above 0"),
+        ("--checkpoint-dir DIR --checkpoint-every 0s", "--checkpoint-every must be greater than 0, got '0s'"),
         ("--event-log DIR", "--event-log DIR cannot be written: Is a directory"),
-        ("--min-workers 0", "--min-workers '0' is below 1"),
-        ("--worker-timeout 0s", "--worker-timeout '0s' must be above 0"),
-        ("--divergence-factor 1", "divergence factor 1.0 is outside (1, ∞)"),
+        ("--min-workers 0", "--min-workers must be at least 1, got '0'"),
+        ("--worker-timeout 0s", "--worker-timeout must be greater than 0, got '0s'"),
+        ("--divergence-factor 1", "divergence factor must be in (1, ∞), got 1.0"),
         ("--divergence-factor large", "divergence factor must be a number above 1 or 'off', got 'large'"),
         ("--run-name=", "--run-name is empty: give a value or omit the option"),
         ("--token=é", "the token must be printable ASCII"),
@@ -199,20 +211,26 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
         ("--server here", "server 'here': expected HOST:PORT"),
         ("--server=", "--server is empty: give a value or omit the option"),
         ("--server 127.0.0.1:1,", "server '': expected HOST:PORT"),
-        ("--partition by-size", "partition 'by-size' is not one of iid, by-label, dirichlet:ALPHA"),
-        ("--partition dirichlet:-1", "partition 'dirichlet:-1' is not one of iid, by-label, dirichlet:ALPHA"),
+        ("--partition by-size", "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'by-size'"),
+        (
+            "--partition dirichlet:-1",
+            "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'dirichlet:-1'",
+        ),
         ("--num-partitions 4 --slot 4", "there is no slot 4 of 4 workers"),
-        ("--slot 1e20", "--slot '1e20' is above 4294967295"),
-        ("--slowdown nan", "--slowdown 'nan' is not a finite number"),
-        ("--slowdown 0", "--slowdown '0' is below 1"),
-        ("--batch-size 0", "--batch-size '0' is below 1"),
+        ("--slot 1e20", "--slot must be at most 4294967295, got '1e20'"),
+        ("--slowdown nan", "--slowdown must be a finite number, got 'nan'"),
+        ("--slowdown 0", "--slowdown must be at least 1, got '0'"),
+        ("--batch-size 0", "--batch-size must be at least 1, got '0'"),
         ("--lr -1", "the learning rate must be positive and finite, got -1.0"),
         ("--device meta", "--device meta: "),
         ("--device abacus", "--device abacus: "),
-        ("--threads 1e9", "--threads '1e9' is above 4096"),
-        ("--seed 1e30", "--seed '1e30' is above"),
+        ("--threads 1e9", "--threads must be at most 4096, got '1e9'"),
+        ("--seed 1e30", "--seed must be at most"),
         ("--local-steps 0 --overlap-steps 0", "would average without ever training"),
-        ("--connect-timeout soon", "--connect-timeout 'soon' is not a duration"),
+        (
+            "--connect-timeout soon",
+            "--connect-timeout must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'soon'",
+        ),
         ("--name=", "--name is empty: give a value or omit the option"),
         ("--run-name=", "--run-name is empty: give a value or omit the option"),
         ("--token=é", "the token must be printable ASCII"),
@@ -311,7 +329,9 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
     assert "--server 'x': expected HOST:PORT" in run_failing(3, "status", "--json", "--server", "x")
     assert "--server-key needs --server-cert" in run_failing(3, "doctor", "--json", "--server-key", tmp_path)
     assert not list(tmp_path.iterdir())
-    assert "--churn-every '0s' must be above 0" in run_failing(3, "simulate", "--churn", "0.1", "--churn-every", "0s")
+    assert "--churn-every must be greater than 0, got '0s'" in run_failing(
+        3, "simulate", "--churn", "0.1", "--churn-every", "0s"
+    )
     tiny = ["simulate", "--json", "--task", "tiny_task:Tiny"]
     assert "churn must be in [0, 1], got 2" in run_failing(3, *tiny, "--churn", "2")
     assert "300 coordinates per round were requested, but the model has only 259" in run_failing(
@@ -346,7 +366,7 @@ def test_missing_package_error_names_the_extra_to_install(
     assert main(command.split()) == 3
     needs, hint = capsys.readouterr().err.splitlines()
     assert needs.endswith(f" needs {package}")
-    assert hint == f"  pip install 'loscar[{extra}]'"
+    assert hint == f"  in your clone of LOSCAR, run: pip install '.[{extra}]'"
 
 
 # --- Ports and servers ---

@@ -333,3 +333,15 @@ def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
     assert (tmp_path / "out" / "model.safetensors").is_file()
     assert len(children) >= 3
     wait_until(lambda: not any(alive(c) for c in children), "no process is left behind")
+
+
+def test_run_shows_a_progress_bar_and_ends_with_accuracy_and_report(tmp_path: Path) -> None:
+    flags = ["--task", "tiny_task:Tiny", "--workers", "1", "--duration", "1s", "--link", "none"]
+    with pseudo_terminal.Terminal(
+        "run", *flags, "--output", str(tmp_path), columns=80, lines=24, PYTHONPATH=str(HARNESS)
+    ) as terminal:
+        terminal.read_until("━")
+        terminal.read_until("global model: test accuracy")
+        terminal.read_until("the report is")
+        assert terminal.wait() == 0, terminal.text
+    assert (tmp_path / "report" / "report.html").is_file()

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import loscar
 from loscar._attach import startup
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, ModelMismatchError
 
 pytestmark = pytest.mark.timeout(150)
 
@@ -549,3 +549,21 @@ def test_an_optimizer_given_to_join_counts_its_steps(processes: Processes, optim
             steps_taken += 1
         assert session.steps == steps_taken
     optimizer.step()  # After the block, the model trains without a session.
+
+
+def test_expected_error_of_a_script_is_one_message_and_one_hint(processes: Processes, script: Path) -> None:
+    server = processes.server("--min-workers", "1")
+    with loscar.join(server.address, nn.Linear(3, 2)):
+        worker = start_attached(processes, server, sys.executable, script, script.with_suffix(".pt"), "0", "1")
+        assert worker.wait() == ModelMismatchError.exit_code, worker.err
+    message, hint = worker.err.splitlines()[-2:]
+    assert message.startswith("loscar: wrong model: ")
+    assert hint == f"  {ModelMismatchError.hint}"
+    assert "Traceback" not in worker.err
+
+
+def test_script_that_ends_before_the_run_is_pointed_to_fetch(processes: Processes, script: Path) -> None:
+    server = processes.server("--min-workers", "1")
+    worker = start_attached(processes, server, sys.executable, script, script.with_suffix(".pt"), "0", "1")
+    assert worker.wait() == 0, worker.err
+    assert "this worker's local model; download the global model with `loscar fetch`" in worker.err

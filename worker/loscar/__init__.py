@@ -97,7 +97,7 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name != "torch":
             raise
-        message = f"loscar.{name} needs PyTorch: pip install 'loscar[worker]'"
+        message = f"loscar.{name} needs PyTorch; in your clone of LOSCAR, run: pip install '.[worker]'"
         raise ModuleNotFoundError(message, name="torch") from None
 
 

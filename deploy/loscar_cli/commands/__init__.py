@@ -1,7 +1,7 @@
 """The subcommands of `loscar`, one per module, and their shared helpers.
 
 A command's module defines `add_arguments(parser)` and `run(args)`, which returns the exit code. To add a command, write
-its module and add it to `COMMANDS`. Only the requested command's module is imported, and heavy imports belong inside
+its module and add it to `COMMAND_GROUPS`. Only the requested command's module is imported, and heavy imports belong inside
 `run`, so that `loscar --help` is fast and does not need PyTorch.
 """
 
@@ -9,25 +9,146 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
+from typing import NamedTuple
 
-COMMANDS = {
-    "run": "train with a server and several workers on this machine",
-    "simulate": "simulate a run in one process, with a simulated clock",
-    "plan": "estimate which settings hide a link's latency, and their cost",
-    "compare": "compare LOSCAR's variants and baselines over several seeds",
-    "report": "write an HTML report with plots of one or more runs",
-    "server": "run a parameter server",
-    "worker": "run a worker",
-    "status": "show the status of a running server",
-    "stop": "stop a run for all its workers",
-    "fetch": "download the global model from a server into a file",
-    "link": "run the link emulator as a standalone proxy",
-    "loadtest": "measure a server under the load of many synthetic workers",
-    "evaluate": "evaluate a saved model on the task's test data",
-    "invite": "create or revoke a join URL for another machine",
-    "doctor": "check for common setup problems",
+
+class Command(NamedTuple):
+    """The help of one command.
+
+    Attributes:
+        summary: Line in the list of commands.
+        main_options: Options that `--help` shows. The others appear only in `--help-all`.
+        examples: Complete command lines.
+        arguments: Text that follows the command's name in the usage line.
+    """
+
+    summary: str
+    main_options: tuple[str, ...]
+    examples: tuple[str, ...]
+    arguments: str = "[OPTIONS]"
+
+
+COMMAND_GROUPS = {
+    "training": {
+        "server": Command(
+            "start the parameter server and print a join URL",
+            main_options=(
+                "--listen",
+                "--advertise",
+                "--min-workers",
+                "--duration",
+                "--max-steps",
+                "--checkpoint-dir",
+                "--resume",
+                "--run-name",
+                "--dashboard",
+            ),
+            examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --duration 1h",),
+        ),
+        "worker": Command(
+            "run a training script or a built-in task as a worker",
+            main_options=("--join", "--name", "--split-data", "--exit-on-finish", "--task"),
+            examples=(
+                "loscar worker --join loscar://... -- python train.py",
+                "loscar worker --join loscar://... --task digits",
+            ),
+            arguments="[OPTIONS] (-- COMMAND | --task NAME)",
+        ),
+        "status": Command(
+            "show progress, workers and throughput",
+            main_options=("--join", "--watch", "--verbose", "--json"),
+            examples=("loscar status --join loscar://... --watch",),
+        ),
+        "fetch": Command(
+            "download the current global model",
+            main_options=("--join", "--output", "--config-from", "--json"),
+            examples=("loscar fetch --join loscar://... --output model.safetensors",),
+        ),
+        "stop": Command(
+            "finish the run on all workers",
+            main_options=("--join",),
+            examples=("loscar stop --join loscar://...",),
+        ),
+    },
+    "setup": {
+        "plan": Command(
+            "estimate speedup, bandwidth and memory",
+            main_options=("--params", "--step-time", "--workers", "--slowdown", "--link"),
+            examples=("loscar plan --params 124M --step-time 500ms --link rtt=50ms,rate=20mbit",),
+            arguments="--params N --step-time TIME [OPTIONS]",
+        ),
+        "doctor": Command(
+            "check the installation, GPU and connection",
+            main_options=("--join", "--listen", "--task", "--json"),
+            examples=("loscar doctor --join loscar://...",),
+        ),
+        "invite": Command(
+            "create or revoke join URLs",
+            main_options=("--name", "--expires", "--allow-stop", "--revoke"),
+            examples=("loscar invite checkpoints --name anna --expires 7d",),
+            arguments="[DIR] [OPTIONS]",
+        ),
+    },
+    "experiments": {
+        "run": Command(
+            "run a server and workers locally (default: a 30-second demo)",
+            main_options=(
+                "--task",
+                "--workers",
+                "--duration",
+                "--link",
+                "--slowdown",
+                "--device",
+                "--dashboard",
+                "--output",
+            ),
+            examples=("loscar run --workers 2 --duration 1m --link rtt=50ms,rate=20mbit",),
+        ),
+        "compare": Command(
+            "compare methods and baselines over several seeds",
+            main_options=(
+                "--task",
+                "--variants",
+                "--workers",
+                "--link",
+                "--duration",
+                "--repeat",
+                "--simulate",
+                "--output",
+            ),
+            examples=("loscar compare --simulate --variants overlapped,alone",),
+        ),
+        "report": Command(
+            "create an HTML report of one or more runs",
+            main_options=("--output", "--json"),
+            examples=("loscar report runs/first runs/second --output report",),
+            arguments="RUN [RUN ...] [OPTIONS]",
+        ),
+        "simulate": Command(
+            "simulate a run with many workers in one process",
+            main_options=("--task", "--workers", "--duration", "--link", "--slowdown", "--step-time", "--output"),
+            examples=("loscar simulate --workers 16 --duration 1m --step-time 200ms",),
+        ),
+        "loadtest": Command(
+            "measure how many workers a server can handle",
+            main_options=("--workers", "--params", "--density", "--link", "--limit", "--join", "--output"),
+            examples=("loscar loadtest --workers 8,32 --params 1M",),
+        ),
+        "evaluate": Command(
+            "evaluate a saved model on a task's test data",
+            main_options=("--task", "--data-dir", "--json"),
+            examples=("loscar evaluate model.safetensors --task digits",),
+            arguments="MODEL [OPTIONS]",
+        ),
+        "link": Command(
+            "emulate a slow link in front of a server",
+            main_options=("--to", "--listen"),
+            examples=("loscar link rtt=100ms,rate=20mbit --to 127.0.0.1:50051",),
+            arguments="[SPEC] --to HOST:PORT [OPTIONS]",
+        ),
+    },
 }
-"""Maps each command, which is also the name of its module, to its help line."""
+"""The commands by group and name. A command's name is also the name of its module."""
 
 LAB_COMMANDS = frozenset({"simulate", "plan", "compare", "report", "link", "loadtest", "evaluate"})
 """The commands whose modules are in `loscar_lab.commands`."""

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
+from loscar_cli.extras import install_hint
 from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, ResourceError, VersionMismatchError
@@ -106,7 +107,9 @@ def check_packages() -> str:
             try:
                 version = metadata.version(name)
             except metadata.PackageNotFoundError:
-                raise ConfigError(f"{name} is not installed").with_hint("pip install loscar") from None
+                raise ConfigError(f"{name} is not installed").with_hint(
+                    "in your clone of LOSCAR, run: pip install ."
+                ) from None
             if _version_tuple(version) < _version_tuple(minimum):
                 raise VersionMismatchError(f"{name} {version}: at least {minimum} is needed")
             installed.append(f"{name} {version}")
@@ -119,7 +122,7 @@ def _version_tuple(version: str) -> tuple[int, ...]:
 
 def check_torch() -> str:
     if importlib.util.find_spec("torch") is None:
-        raise CheckWarning("not installed; workers need it: pip install 'loscar[worker]'")
+        raise CheckWarning(f"not installed, but workers need it; {install_hint('worker')}")
     return metadata.version("torch")
 
 
@@ -198,7 +201,7 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
 
 def check_task(name: str, data_dir: Path | None) -> str:
     if importlib.util.find_spec("torch") is None:
-        raise ConfigError("tasks need PyTorch").with_hint("pip install 'loscar[worker]'")
+        raise ConfigError("tasks need PyTorch").with_hint(install_hint("worker"))
     from loscar.tasks import load_task
 
     loaded = load_task(name, data_dir)

@@ -32,10 +32,10 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_monitoring(parser)
     options.add_run_config(parser)
     options.add_timeouts(parser)
-    protection = parser.add_argument_group("protection")
-    options.add_fields(protection, ServerOptions, *_CHECKPOINT_OPTIONS)
-    options.add_fields(protection, ServerLimits, exclude=("min_workers", "init_from_worker", *options.TIMEOUT_OPTIONS))
-    options.add_fields(protection, StreamLimits)
+    options.add_fields(parser.add_argument_group("checkpoints"), ServerOptions, *_CHECKPOINT_OPTIONS)
+    limits = parser.add_argument_group("limits")
+    options.add_fields(limits, ServerLimits, exclude=("min_workers", "init_from_worker", *options.TIMEOUT_OPTIONS))
+    options.add_fields(limits, StreamLimits)
     options.add_server_security(parser)
 
 
@@ -56,6 +56,7 @@ def run(args: Namespace) -> int:
             format_connection_help,
             format_invite_help,
             format_join_help,
+            format_private_address_note,
             issue_server_join_url,
         )
         from loscar_proto.rpc.join_url import JoinUrlIssuer
@@ -126,6 +127,8 @@ def run(args: Namespace) -> int:
                 log.info(message)
                 if isinstance(issuer, JoinUrlIssuer):  # The join URL contains a secret, so keep it out of the log.
                     log.info(format_invite_help(issuer, first=True))
+                    if (note := format_private_address_note(info["join"])) is not None:
+                        log.info(note)
             else:
                 print(message, flush=True)
                 if isinstance(issuer, JoinUrlIssuer):

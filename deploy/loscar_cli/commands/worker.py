@@ -32,7 +32,7 @@ COMMAND_OPTIONS = (
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "training command to run instead of a task; the model that its PyTorch optimizer trains joins the run"
+    text = "training command; the model that its PyTorch optimizer trains joins the run"
     parser.add_argument("command", nargs="*", default=[], type=_reject_join_url, metavar="-- COMMAND", help=text)
     options.add_fields(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size"))
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
@@ -169,4 +169,7 @@ def run_command(args: Namespace) -> int:
             status = process.wait()
         if status == 0 and not joined_marker.exists():
             raise no_optimizer_step_error()
+        if status in (0, 1) and joined_marker.exists():
+            # If a LoscarError ended the script, the file contains the error's exit code.
+            status = int(joined_marker.read_text(encoding="utf-8") or status)
     return 128 - status if status < 0 else status

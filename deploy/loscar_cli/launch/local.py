@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import signal
+import subprocess
 import sys
 import time
 from argparse import Namespace
@@ -448,7 +449,18 @@ def execute_run(
         trackers.close()
     if not args.json and not quiet:
         _print_result(plan, run_dir, summary, run.num_final_rounds(summary))
+        print(_write_report(run_dir), file=best_effort_stream(sys.stdout), flush=True)
     return summary
+
+
+def _write_report(run_dir: RunDirectory) -> str:
+    """Run `loscar report` on a finished run, and return a line with the report's path or the reason why it failed."""
+    command = [sys.executable, "-m", "loscar_cli", "report", "--json", "--", str(run_dir.path)]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if result.returncode == 0:
+        return f"the report is {json.loads(result.stdout)['page']}"
+    message_and_hint = [line.removeprefix("loscar: ").strip() for line in result.stderr.splitlines()[-2:]]
+    return f"`loscar report` did not write a report: {'; '.join(message_and_hint)}"
 
 
 def _print_result(plan: RunPlan, run_dir: RunDirectory, summary: dict[str, Any], num_final_rounds: int) -> None:

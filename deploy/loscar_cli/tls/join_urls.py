@@ -10,9 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
-from loscar_proto.rpc.address import format_address, is_loopback, parse_address
+from loscar_proto.rpc.address import format_address, is_loopback, is_private, parse_address
 from loscar_proto.rpc.auth import ServerSecurity
-from loscar_proto.rpc.join_url import JoinUrlIssuer
+from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.config import ServerOptions
 
 _REMOTE_ADDRESSES = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
@@ -115,11 +115,27 @@ def format_join_help(join_url: str) -> str:
     """Return instructions for joining from another machine, with each command on its own line for easy copying."""
     command = shlex.join(["loscar", "worker", "--join", join_url, "--", "python", "train.py"])
     api_call = f'loscar.join("{join_url}", model)'
-    return (
+    note = format_private_address_note(join_url)
+    instructions = (
         f"To join from another machine, run your training script like this:\n{command}\n"
         f"Or call this in your training loop:\n{api_call}\n"
         "To train the demo instead, replace `-- python train.py` with `--task digits`."
     )
+    return instructions if note is None else f"{instructions}\n{note}"
+
+
+def format_private_address_note(join_url: str) -> str | None:
+    """Return a note if none of the addresses in a join URL can be reached from the internet, otherwise None."""
+    addresses = JoinUrl.parse(join_url).split(",")
+    hosts = [parse_address(address, "--advertise")[0] for address in addresses]
+    if all(map(is_loopback, hosts)):
+        scope = f"{hosts[0]} is a loopback address, so this join URL works only on this machine or through a tunnel"
+    elif all(is_loopback(host) or is_private(host) for host in hosts):
+        host = next(filter(is_private, hosts))
+        scope = f"{host} is a private address, so this join URL works only within its network or VPN"
+    else:
+        return None
+    return f"Note: {scope}. For other workers, start the server with --advertise PUBLIC_HOST and forward the port."
 
 
 def format_invite_help(issuer: JoinUrlIssuer, *, first: bool = False) -> str:

@@ -148,7 +148,7 @@ def _parse_variants(text: str, method: str) -> list[str]:
     for variant in variants:
         if ":" not in variant and variant not in {*VARIANTS, *METHODS}:
             raise ConfigError(
-                f"--variants {variant!r} is not one of {', '.join(VARIANTS)}, nor a method: {', '.join(METHODS)}"
+                f"--variants must be one of {', '.join(VARIANTS)} or a method ({', '.join(METHODS)}), got {variant!r}"
             )
     return variants if isinstance(method, options.Default) or method in variants else [*variants, str(method)]
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
+from loscar_cli.extras import install_hint
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
 
@@ -53,7 +54,7 @@ def run(args: Namespace) -> int:
     if args.server is not None and len(plans) > 1:
         raise ConfigError("--server allows only one value of --workers: each number needs a fresh server")
     if not has_psutil and args.server is None:
-        print("the server's CPU and memory are not measured without psutil: pip install 'loscar[lab]'", file=sys.stderr)
+        print(f"the server's CPU and memory are not measured without psutil; {install_hint('lab')}", file=sys.stderr)
     if args.output is not None:
         _create_output_dir(args.output)
     results = uvloop.run(run_load_tests(plans, options.read_client_security(args), limit_s))
@@ -86,6 +87,6 @@ def _write_output(directory: Path, report: dict[str, Any], results: list[dict[st
 
     write_json(directory / "loadtest.json", report)
     if find_spec("matplotlib") is None:
-        print("no plot is written without matplotlib: pip install 'loscar[lab]'", file=sys.stderr)
+        print(f"no plot is written without matplotlib; {install_hint('lab')}", file=sys.stderr)
     else:
         save(load_test_figure(results, limit_s), directory / "loadtest.png")

@@ -151,6 +151,9 @@ class ServerState:
     def log(self, text: str) -> None:
         self.effects.append(fx.LogLine(text))
 
+    def debug(self, text: str) -> None:
+        self.effects.append(fx.LogLine(text, is_debug=True))
+
     def warn(self, text: str) -> None:
         self.effects.append(fx.LogLine(text, is_warning=True))
 

@@ -492,7 +492,7 @@ class Training(PhaseHandler):
         if plan.kind is RoundKind.FINAL:
             self._lost_progress.on_final_round(accumulator)
         if (change := aggregator.autotune(self.now)) is not None:
-            server.log(change)
+            server.debug(change)
         next_plan, elapsed_s = self._next_plan(), self.elapsed_s(self.now)
         if next_plan.kind is RoundKind.END and self._has_final_round:
             self._report_lost_progress(

@@ -90,7 +90,7 @@ def _parse_server(text: str, option: str) -> str:
     try:
         url = JoinUrl.parse(text)
     except ConfigError as error:
-        raise ConfigError(f"{option}: {error}") from None
+        raise ConfigError(f"{option}: {error}").with_hint(error.hint) from None
     for address in url.split(","):
         parse_address(address, option)
     return url
@@ -142,6 +142,15 @@ def describe_os_error(error: OSError) -> str:
     """Return the operating system's plain message for an error."""
     # Libraries extend the system's message, so look it up again. Resolver errors have negative numbers.
     return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
+
+
+def is_private(host: str) -> bool:
+    """Return whether `host` is an IP address of a LAN or VPN, which cannot be reached from the internet."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return not address.is_global and not address.is_loopback
 
 
 def is_loopback(host: str) -> bool:

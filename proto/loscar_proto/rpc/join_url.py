@@ -59,7 +59,8 @@ class JoinUrl(str):
         """Parse a join URL. Raises `ConfigError` if it is incomplete or malformed."""
         parsed = _URL_PATTERN.fullmatch(text)
         if parsed is None:
-            raise ConfigError(f"the join URL is incomplete: copy it from {SCHEME} to its end, as it was printed")
+            error = ConfigError(f"the join URL is incomplete: copy it from {SCHEME} to its end, as it was printed")
+            raise error.with_hint("`loscar invite` prints the join URL again on the server's machine")
         return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"])
 
 

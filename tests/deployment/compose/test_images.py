@@ -133,7 +133,7 @@ def test_restart_limit_stops_a_failing_container(stacks: Callable[..., Stack]) -
     server = stack.container("server")
     wait_until(lambda: inspect(server)["RestartCount"] == 1, "the server is restarted once")
     assert stack.wait_for_exit(server) == 3
-    assert stack.logs(server).count("--density 7 is outside (0, 1]") == 2
+    assert stack.logs(server).count("--density must be in (0, 1], got 7") == 2
     assert inspect(server)["RestartCount"] == 1
 
 

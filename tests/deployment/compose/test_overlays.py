@@ -111,7 +111,10 @@ def test_invalid_link_exits_the_container(stacks: Callable[..., Stack]) -> None:
     stack = stacks("links", LOSCAR_LINK="rtt=fast", LOSCAR_RESTART="on-failure:1")
     stack.up("--no-deps", "worker")
     worker = stack.container("worker")
-    wait_until(lambda: "rtt=fast: 'fast' is not a duration" in stack.logs(worker), "the error is logged")
+    wait_until(
+        lambda: "rtt must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'fast'" in stack.logs(worker),
+        "the error is logged",
+    )
     assert stack.wait_for_exit(worker) == 3
 
 

@@ -86,7 +86,7 @@ def test_outdated_or_missing_package_is_named(run_check: RunCheck, monkeypatch: 
     with pytest.raises(ConfigError, match=r"^aiohttp is not installed"):
         doctor.check_packages()
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(CheckWarning, match="pip install 'loscar"):
+    with pytest.raises(CheckWarning, match=r"pip install '\.\[worker\]'"):
         doctor.check_torch()
 
 

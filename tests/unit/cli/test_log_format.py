@@ -104,7 +104,7 @@ def test_last_log_line_is_the_fatal_error(processes: Processes) -> None:
     wrong = processes.loscar("server", "--density", "0", "--log-format", "json")
     assert wrong.wait() == 3
     [only] = log_records(wrong)
-    assert only["message"].startswith("--density 0 is outside")
+    assert only["message"].startswith("--density must be in (0, 1], got 0")
     assert only["role"] == "server"
 
 

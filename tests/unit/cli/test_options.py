@@ -95,7 +95,7 @@ def test_missing_or_invalid_config_file_is_rejected(tmp_path: Path, capsys: pyte
     with pytest.raises(SystemExit):
         main(["run", "--config", str(file)])
     stderr = capsys.readouterr().err
-    assert "usage: loscar run " in stderr
+    assert "see `loscar run --help`" in stderr
     assert "unrecognized arguments: --dense (did you mean --density?)" in stderr
 
 
@@ -116,7 +116,7 @@ def test_usage_errors_do_not_print_secrets(line: str, capsys: pytest.CaptureFixt
     with pytest.raises(SystemExit):
         main(line.replace("JOIN_URL", join_url).split())
     stderr = capsys.readouterr().err
-    assert " error: " in stderr
+    assert stderr.startswith("loscar: ")
     assert "SECRET" not in stderr
 
 
@@ -142,7 +142,7 @@ def test_run_can_be_repeated_from_its_directory(method: str, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("number", [0.0, 1.5, float("nan")])
 def test_bounds_are_checked_without_command_line(number: float) -> None:
-    with pytest.raises(ConfigError, match=r"density .* is outside \(0, 1\]"):
+    with pytest.raises(ConfigError, match=r"density must be in \(0, 1\], got "):
         RunConfig(density=number)
 
 
@@ -151,5 +151,5 @@ def test_nan_is_rejected_for_unbounded_option() -> None:
     class Unbounded:
         factor: float = option(1.0, "any number")
 
-    with pytest.raises(ConfigError, match=r"factor nan is outside \(-∞, ∞\)"):
+    with pytest.raises(ConfigError, match=r"factor must be in \(-∞, ∞\), got nan"):
         check_bounds(Unbounded(float("nan")))

@@ -305,24 +305,24 @@ def test_comparison_with_real_processes(tmp_path: Path, processes: Processes) ->
     [
         (
             ["--variants", "overlapped,fast"],
-            "--variants 'fast' is not one of overlapped, overwrite, blocking, alone, nor a method: loscar, dppf,",
+            "--variants must be one of overlapped, overwrite, blocking, alone or a method (loscar, dppf,",
         ),
         (["--variants", "dppf:beta=1"], "method dppf: 'beta=1' is not one of its options"),
         (["--method", "dppf:beta=2"], "method dppf: 'beta=2' is not one of its options"),
         (["--variants", ""], "--variants '' has an empty item"),
         (["--densities", ""], "--densities '' has an empty item"),
         (["--densities", "0.1,"], "--densities '0.1,' has an empty item"),
-        (["--densities", "0.1,2"], "--density 2 is outside (0, 1]"),
+        (["--densities", "0.1,2"], "--density must be in (0, 1], got 2"),
         (["--densities", "1,1"], "--densities '1,1' has 1 twice"),
         (["--links", "none|"], "--links 'none|' has an empty item"),
         (["--links", "none|rtt=fast"], "'fast'"),
-        (["--repeat", "0"], "--repeat '0' is below 1"),
-        (["--target-loss", "low"], "--target-loss 'low' is not a number"),
+        (["--repeat", "0"], "--repeat must be at least 1, got '0'"),
+        (["--target-loss", "low"], "--target-loss must be a number, got 'low'"),
         (["--past-target"], "--past-target requires --target-loss"),
         (["--overlap-steps", "0"], "--overlap-steps 0 would block"),
         (["--local-steps", "0"], "--local-steps 0 cannot be used for the blocking runs"),
         (["--step-time", "0s"], "--blocking-steps is required"),
-        (["--slowdown", "1,2,3"], "--slowdown '1,2,3' has 3 values for 2 workers"),
+        (["--slowdown", "1,2,3"], "--slowdown must be one value, or one for each of the 2 workers, got '1,2,3'"),
     ],
 )
 def test_invalid_options_are_rejected(
@@ -334,7 +334,8 @@ def test_invalid_options_are_rejected(
     first, hint, *rest = err.splitlines()
     assert first.startswith("loscar: ")
     assert message in first
-    assert hint.startswith("  correct the option")
+    names_option = first.startswith("loscar: --")
+    assert hint.startswith("  correct this option" if names_option else "  change the setting")
     assert rest == []
     assert not (tmp_path / "out").exists(), "no run may have started"
 

@@ -273,21 +273,21 @@ def test_equivalent_units_give_same_scenario() -> None:
 
 
 WRONG = [
-    (["--params", "0"], "--params '0' is below 1"),
-    (["--params", "big"], "--params 'big' is not an integer"),
-    (["--step-time", "0ms"], "--step-time '0ms' must be above 0"),
-    (["--step-time", "5w"], "--step-time '5w' is not a duration"),
+    (["--params", "0"], "--params must be at least 1, got '0'"),
+    (["--params", "big"], "--params must be an integer, got 'big'"),
+    (["--step-time", "0ms"], "--step-time must be greater than 0, got '0ms'"),
+    (["--step-time", "5w"], "--step-time must be a duration such as 15ms (units: us, ms, s, m, h or d), got '5w'"),
     (["--link", "5g"], "link: unknown item '5g'"),
     (["--link", "4g;wan"], "2 specs given"),
-    (["--workers", "0"], "--workers '0' is below 1"),
-    (["--slowdown", "1,2"], "--slowdown '1,2' has 2 values for 8 workers"),
-    (["--density", "1.5"], "--density 1.5 is outside (0, 1]"),
-    (["--density", "0"], "--density 0 is outside (0, 1]"),
-    (["--density", "nan"], "--density 'nan' is not a finite number"),
+    (["--workers", "0"], "--workers must be at least 1, got '0'"),
+    (["--slowdown", "1,2"], "--slowdown must be one value, or one for each of the 8 workers, got '1,2'"),
+    (["--density", "1.5"], "--density must be in (0, 1], got 1.5"),
+    (["--density", "0"], "--density must be in (0, 1], got 0"),
+    (["--density", "nan"], "--density must be a finite number, got 'nan'"),
     (["--selection", "topk"], "--selection topk cannot be planned: use sweep"),
-    (["--selection", "some"], "--selection 'some' is not one of"),
+    (["--selection", "some"], "--selection must be one of"),
     (["--local-steps", "0", "--overlap-steps", "0"], "would average without ever training"),
-    (["--overlap-steps", "some"], "--overlap-steps 'some' is neither a number of steps nor auto"),
+    (["--overlap-steps", "some"], "--overlap-steps must be a number of steps or auto, got 'some'"),
     (["--server", "nowhere"], "--server"),
 ]
 

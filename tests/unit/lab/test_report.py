@@ -319,7 +319,7 @@ def test_run_without_rounds_is_rejected(runs: Path, tmp_path: Path, capsys: pyte
     ("name", "content", "message"),
     [
         ("config.toml", "task = ", "Invalid value"),
-        ("config.toml", "target_loss = 'low'", "target_loss 'low' is not a number"),
+        ("config.toml", "target_loss = 'low'", "target_loss must be a number, got 'low'"),
         ("summary.json", "[]", "it is not a JSON object"),
         ("summary.json", "{", "it is not a JSON object"),
         ("metrics.jsonl", "{}\n", "line 1 has no elapsed_s"),

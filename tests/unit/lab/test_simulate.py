@@ -110,10 +110,12 @@ def test_device_can_be_set_per_worker(capsys: pytest.CaptureFixture[str]) -> Non
 def test_too_few_per_worker_values_are_rejected(command: str, option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--workers", "3", option, "1,1"]) == 3
     stderr = capsys.readouterr().err
-    assert f"loscar: {option} '1,1' has 2 values for 3 workers: give one, or one for each\n" in stderr
+    assert f"loscar: {option} must be one value, or one for each of the 3 workers, got '1,1'\n" in stderr
 
 
-@pytest.mark.parametrize(("size", "message"), [("8,x", "'x' is not an integer"), ("8,0", "'0' is below 1")])
+@pytest.mark.parametrize(
+    ("size", "message"), [("8,x", "must be an integer, got 'x'"), ("8,0", "must be at least 1, got '0'")]
+)
 def test_invalid_batch_sizes_are_rejected(size: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
     for command in ("run", "simulate"):
         assert main([command, "--workers", "2", "--batch-size", size]) == 3

@@ -69,7 +69,7 @@ def test_module_that_is_not_plugin_is_not_imported(text: str, directory: Path) -
         ("packed.method:Still.merge", "is not a subclass of loscar.methods.Method"),
         ("packed.method:Still:speed=1", "method packed.method:Still: 'speed=1' is not one of its options: it has none"),
         ("../packed:Still", "not of the form package.module:name"),
-        ("still", "method 'still' is not one of loscar, "),
+        ("still", "method must be one of loscar, "),
         ("blend:Still", "method blend: 'Still' is not one of its options"),
     ],
 )
@@ -103,6 +103,6 @@ def test_custom_method_options_round_trip_through_spec(method: Method) -> None:
 
 def test_boolean_and_literal_options_are_parsed_strictly() -> None:
     assert load_method(f"{WithOptions.name}:nesterov=False,schedule=linear") == WithOptions(schedule="linear")
-    for option, message in (("nesterov=maybe", "is not true or false"), ("norm=l3", "is not one of l1, l2")):
+    for option, message in (("nesterov=maybe", "must be true or false"), ("norm=l3", "must be one of l1, l2")):
         with pytest.raises(ConfigError, match=message):
             load_method(f"{WithOptions.name}:{option}")

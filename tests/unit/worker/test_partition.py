@@ -91,13 +91,13 @@ def test_without_a_partition_count_every_worker_has_all_samples() -> None:
 @pytest.mark.parametrize(
     ("spec", "workers", "slot", "seed", "reason"),
     [
-        ("", 2, 0, 0, "is not one of iid, by-label"),
+        ("", 2, 0, 0, "must be iid, by-label"),
         ("IID", 2, 0, 0, "'IID'"),
         ("dirichlet", 2, 0, 0, "dirichlet:ALPHA"),
         ("dirichlet:", 2, 0, 0, "dirichlet:ALPHA"),
         ("dirichlet:x", 2, 0, 0, "dirichlet:ALPHA"),
-        ("dirichlet:0", 2, 0, 0, "> 0"),
-        ("dirichlet:-1", 2, 0, 0, "> 0"),
+        ("dirichlet:0", 2, 0, 0, "above 0"),
+        ("dirichlet:-1", 2, 0, 0, "above 0"),
         ("dirichlet:nan", 2, 0, 0, "finite"),
         ("dirichlet:inf", None, 0, 0, "finite"),
         ("iid:3", 2, 0, 0, "'iid:3'"),
@@ -119,7 +119,7 @@ def numbers(n: int) -> ArrayDataset:
 
 
 @given(
-    share=st.sets(st.integers(0, 59), min_size=1, max_size=60),
+    indices=st.sets(st.integers(0, 59), min_size=1, max_size=60),
     size=st.integers(1, 70),
     seed=st.integers(0, 2**40),
 )

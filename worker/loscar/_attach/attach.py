@@ -207,7 +207,7 @@ class AttachContext:
                 p.requires_grad_(False)
         log.info("%s joined run %s with %s", self.session.name, self.session.run_name, type(model).__name__)
         if self._joined_marker is not None:
-            self._joined_marker.touch()
+            self._joined_marker.write_bytes(b"")  # Also clears the exit code of an earlier, failed attempt.
 
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""

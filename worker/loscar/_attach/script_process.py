@@ -6,12 +6,18 @@ import json
 import logging
 import os
 import signal
+import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
+from types import TracebackType
 
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._sync.log_handler import TqdmLogHandler
+from loscar_core.errors import LoscarError, SessionFailedError
+
+log = logging.getLogger("loscar.worker")
 
 ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 """The environment variable that passes the arguments of `AttachContext` and the log level to the command, as JSON."""
@@ -32,10 +38,31 @@ def attach_process() -> None:
     pid = os.getpid()  # Forked children inherit both handlers and must ignore them.
     exit_watcher = ExitWatcher()
 
+    previous_excepthook = sys.excepthook
+
+    def on_uncaught(cls: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        if not isinstance(error, LoscarError):
+            previous_excepthook(cls, error, traceback)
+            return
+        with suppress(OSError):  # Neither this hook nor an exit handler can set the exit code, so the parent does.
+            joined_marker.write_text(str(error.exit_code), encoding="utf-8")
+        if _needs_traceback(error):
+            previous_excepthook(cls, error, traceback)
+        else:
+            print(f"loscar: {error}\n  {error.hint}", file=sys.stderr)
+
     def at_exit() -> None:
         if attached.session is not None and os.getpid() == pid:
             error = exit_watcher.find_failure()
-            attached.__exit__(type(error) if error else None, error, None)
+            if error is None and not attached.session.finished:
+                log.warning(
+                    "the script ended before the run, so any model that it saved is this worker's local model; "
+                    "download the global model with `loscar fetch`"
+                )
+            try:
+                attached.__exit__(type(error) if error else None, error, None)
+            except LoscarError as exit_error:
+                on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
 
     def on_sigterm(signum: int, _: object) -> None:
         if attached.session is not None and os.getpid() == pid:
@@ -43,7 +70,14 @@ def attach_process() -> None:
         signal.signal(signum, signal.SIG_DFL)
         signal.raise_signal(signum)
 
+    sys.excepthook = on_uncaught
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, on_sigterm)
     # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
     threading._register_atexit(at_exit)  # type: ignore[attr-defined]
+
+
+def _needs_traceback(error: LoscarError) -> bool:
+    """Return whether the user asked for debug output, or the error is a bug whose cause only a traceback shows."""
+    is_bug = error.exit_code in (LoscarError.exit_code, SessionFailedError.exit_code)
+    return is_bug or log.isEnabledFor(logging.DEBUG)

@@ -70,7 +70,7 @@ class WorkerOptions:
     save_local_model: Path | None = option(None, "write the local model from before the final round here", "FILE")
     rounds_log: Path | None = option(None, "write a JSON line here for every round", "FILE")
     evaluation: Path | None = option(None, "", "FILE")
-    task: str = option("digits", "a built-in task, or package.module:factory")
+    task: str = option("digits", "a built-in task such as digits, or package.module:factory", "NAME")
     data_dir: Path | None = option(None, "dataset directory (default: LOSCAR_DATA_DIR, then .data)", "DIR")
     batch_size: int | None = option(None, "batch size (default: the task's)", "N", minimum=1)
     lr: float | None = option(None, "learning rate (default: the task's)", "RATE")

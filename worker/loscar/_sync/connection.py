@@ -65,7 +65,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
-from loscar_proto.rpc.address import parse_address
+from loscar_proto.rpc.address import is_private, parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
 from loscar_proto.rpc.errors import from_status
@@ -160,7 +160,14 @@ class RetryPolicy:
             if remaining_s <= 0:
                 if was_rejected:
                     raise cause
-                raise ConnectError(f"no server at {addresses} within {timeout_s:g} s: {cause}").with_hint(cause.hint)
+                error = ConnectError(f"no server at {addresses} within {timeout_s:g} s: {cause}")
+                is_private_target = all(is_private(parse_address(text, "server")[0]) for text in target.split(","))
+                if is_private_target and cause.hint == ConnectError.hint:
+                    raise error.with_hint(
+                        f"check that the server runs; {target} is a private address, so from another network you "
+                        "need a VPN, or a server that was started with --advertise PUBLIC_HOST"
+                    )
+                raise error.with_hint(cause.hint)
             if self._logged_error is None:
                 problem = "not accepted by the server at" if was_rejected else "no server at"
                 log.warning("%s %s yet (%s): trying for %g s", problem, addresses, cause, timeout_s)

@@ -89,7 +89,7 @@ def _parse_alpha(spec: str) -> float | None:
     except ValueError:
         alpha = math.nan
     if not (math.isfinite(alpha) and alpha > 0):
-        raise ConfigError(f"partition {spec!r} is not one of iid, by-label, dirichlet:ALPHA with a finite ALPHA > 0")
+        raise ConfigError(f"partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got {spec!r}")
     return alpha
 
 

@@ -1,0 +1,136 @@
+"""Argument parsers with a short `--help`, a complete `--help-all`, and usage errors of one message and one hint."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+from argparse import Action, ArgumentParser, Namespace
+from difflib import get_close_matches
+from typing import Any, NoReturn
+
+from loscar_cli.commands import COMMAND_GROUPS, Command
+
+_MIN_SIMILARITY = 0.75
+_COMMON_GUESSES = {"--port": "--listen", "--host": "--listen", "--workers": "--min-workers", "--steps": "--max-steps"}
+"""Maps option names that users know from other programs to the corresponding option."""
+
+_MAIN_HELP = """\
+{description}
+
+usage: loscar COMMAND [OPTIONS]
+
+{commands}
+
+example:
+  loscar server --listen 0.0.0.0:50051 --min-workers 2 --duration 1h
+  loscar worker --join loscar://... -- python train.py
+
+See also `loscar COMMAND --help`, --version and --print-completion SHELL.
+"""
+
+
+class DefaultsHelpFormatter(argparse.HelpFormatter):
+    """Appends each option's default to its help, and keeps the line breaks of examples."""
+
+    def __init__(self, prog: str) -> None:
+        super().__init__(prog, max_help_position=26)
+
+    def _get_help_string(self, action: Action) -> str | None:
+        if action.default in (None, False, argparse.SUPPRESS) or not action.option_strings:
+            return action.help
+        return f"{action.help or ''} (default: {action.default})".strip()
+
+    def _fill_text(self, text: str, width: int, indent: str) -> str:
+        return text
+
+
+class _Parser(ArgumentParser):
+    """Reports a usage error like any other error, and removes join URLs from it because they contain a secret."""
+
+    def error(self, message: str) -> NoReturn:
+        message = re.sub(r"loscar://[^\s'\"]+", "JOIN_URL", message)
+        self.exit(2, f"loscar: {message}\n  see `{self.prog} --help`\n")
+
+    def _check_value(self, action: Action, value: Any) -> None:
+        if action.choices is None or value in action.choices:
+            return
+        if action.option_strings:
+            self.error(f"{action.option_strings[-1]} must be one of {', '.join(action.choices)}, got {value!r}")
+        self.error(f"unknown command {value!r}{_did_you_mean(get_close_matches(value, list(action.choices), 1))}")
+
+
+class MainParser(_Parser):
+    """Parser of `loscar` itself. Its help lists the commands in groups, and is also shown if there are no arguments."""
+
+    def format_help(self) -> str:
+        lines = []
+        for title, commands in COMMAND_GROUPS.items():
+            lines.append(f"{title}:")
+            lines += [f"  {name:<10} {command.summary}" for name, command in commands.items()]
+        return _MAIN_HELP.format(description=self.description, commands="\n".join(lines))
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        if args == []:
+            args = ["--help"]
+        return super().parse_known_args(args, namespace)
+
+
+class CommandParser(_Parser):
+    """Parser of one command. `--help` shows the command's main options, and `--help-all` shows all of them."""
+
+    def __init__(self, command: Command, **kwargs: Any) -> None:
+        super().__init__(
+            usage=f"%(prog)s {command.arguments}",
+            description=f"{command.summary[0].upper()}{command.summary[1:]}.",
+            epilog="\n  ".join(["example:", *command.examples]),
+            formatter_class=DefaultsHelpFormatter,
+            allow_abbrev=False,
+            add_help=False,
+            **kwargs,
+        )
+        self._main_options = command.main_options
+        self.add_argument("-h", "--help", action="help", help="show the main options")
+        self.add_argument(
+            "--help-all", action=_HelpAll, dest="help", nargs=0, default=argparse.SUPPRESS, help="show all options"
+        )
+
+    def format_help(self) -> str:
+        positionals = [action for action in self._actions if not action.option_strings]
+        options = [self._option_string_actions[flag] for flag in (*self._main_options, "--help-all")]
+        formatter = self._get_formatter()
+        formatter.add_usage(self.usage, [], [])
+        formatter.add_text(self.description)
+        formatter.start_section("options")
+        formatter.add_arguments([*positionals, *options])
+        formatter.end_section()
+        formatter.add_text(self.epilog)
+        return formatter.format_help()
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        parsed, unknown = super().parse_known_args(args, namespace)
+        if unknown:
+            options = [word.partition("=")[0] for word in unknown if word.startswith("-")]
+            suggestions = [match for option in options for match in self._similar_options(option)]
+            # Print only option names if there are any, because a value may be a token.
+            self.error(f"unrecognized arguments: {' '.join(options or unknown)}{_did_you_mean(suggestions)}")
+        return parsed, unknown
+
+    def _similar_options(self, option: str) -> list[str]:
+        if _COMMON_GUESSES.get(option) in self._option_string_actions:
+            return [_COMMON_GUESSES[option]]
+        return get_close_matches(option, self._option_string_actions, 1, _MIN_SIMILARITY)
+
+
+class _HelpAll(Action):
+    """Prints argparse's standard help, which lists every option, and exits."""
+
+    def __call__(
+        self, parser: ArgumentParser, namespace: Namespace, values: Any, option_string: str | None = None
+    ) -> None:
+        parser._print_message(ArgumentParser.format_help(parser), sys.stdout)
+        parser.exit(0)
+
+
+def _did_you_mean(suggestions: list[str]) -> str:
+    return f" (did you mean {', '.join(suggestions)}?)" if suggestions else ""
