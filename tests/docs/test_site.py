@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from doc_pages import ROOT
 
-pytest.importorskip("mkdocs", reason="no site generator: pip install 'loscar[docs]'")
+pytest.importorskip("mkdocs", reason="no site generator: pip install '.[docs]'")
 pytestmark = pytest.mark.slow
 
 DOCS = ROOT / "docs"
