@@ -65,7 +65,7 @@ SAVED = (
 )
 SOON = {"--checkpoint-every 30s": "--checkpoint-every 1s"}
 TRAIN = "loscar worker --server 127.0.0.1:50051 --task digits --name {} --checkpoint {}.state --checkpoint-every 30s"
-SHORT = "--duration 3s --min-workers 2"
+SHORT = "--duration 3s --workers 2"
 
 SAVED_FILES = {"spirals.py": "class Spirals", "elastic.py": "class Elastic"}
 """The files that the reader saves from the experiments guide, each with a text that identifies its code block."""
