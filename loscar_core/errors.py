@@ -214,7 +214,7 @@ class NonFiniteError(DivergedError):
 
 
 class RejectedError(LoscarError):
-    """The server did not admit the worker: it is full, or the name or slot is in use. A later attempt may succeed."""
+    """The server did not admit the worker: it is full, or its name or index is in use. A later attempt may succeed."""
 
     summary = "the server is full, or the name or the slot is in use"
     exit_code = 14
@@ -233,7 +233,7 @@ class SupersededError(LoscarError):
 
 
 class ReplicaDivergedError(LoscarError):
-    """The worker's replica of the global model failed the digest check twice in a row, despite a resync."""
+    """The worker's copy of the global model had the wrong checksum again, right after it was downloaded anew."""
 
     summary = "this machine's replica differs from the server's"
     exit_code = 16

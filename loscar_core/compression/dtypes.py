@@ -32,7 +32,7 @@ from loscar_core.errors import DivergedError, MalformedMessageError
 
 
 class WireDtype(Enum):
-    """The values of the `--wire-dtype` option. Each has its encoder and decoder as the attribute `codec`.
+    """A data type in which values are sent, as chosen by `--wire-dtype`. Its `codec` encodes and decodes them.
 
     Example:
         >>> from loscar.methods import WireDtype
@@ -102,7 +102,10 @@ def encode(values: NDArray[np.float32], wire_dtype: WireDtype) -> bytes:
 
 
 def encode_view(values: NDArray[np.float32], wire_dtype: WireDtype) -> Payload:
-    """Encode like `encode`, but return a view for float32. `values` must not change while that view is in use."""
+    """Encode a 1-D float32 array in a wire dtype.
+
+    For float32 the result is a view of `values`, which must not change while the view is in use.
+    """
     if wire_dtype is not WireDtype.FLOAT32:
         return encode(values, wire_dtype)
     _check_vector(values)

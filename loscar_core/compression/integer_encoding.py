@@ -27,7 +27,7 @@ DIGIT_BASE = 1 << 16
 
 
 def split_integers_into_floats(numbers: Any, num_digits: int) -> list[Any]:
-    """Split a NumPy array or a tensor of signed integers into `num_digits` arrays, least significant first."""
+    """Split a NumPy array or a tensor of signed integers into `num_digits` arrays of 16-bit digits, lowest first."""
     return [
         *((numbers >> 16 * index) & (DIGIT_BASE - 1) for index in range(num_digits - 1)),
         numbers >> 16 * (num_digits - 1),
@@ -35,7 +35,7 @@ def split_integers_into_floats(numbers: Any, num_digits: int) -> list[Any]:
 
 
 def join_floats_into_integers(values: NDArray[np.float32], num_digits: int) -> NDArray[np.int64]:
-    """Reassemble int64 numbers from groups of `num_digits` consecutive digits. Averaged digits give a rounded mean."""
+    """Reassemble int64 numbers from groups of `num_digits` 16-bit digits. Averaged digits give a rounded mean."""
     digits = values.reshape(-1, num_digits).astype(np.float64)
     numbers, fraction = np.zeros(len(digits), np.int64), np.zeros(len(digits))
     for index in reversed(range(num_digits)):

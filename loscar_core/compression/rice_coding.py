@@ -96,7 +96,7 @@ def _encode_gaps(gaps: NDArray[np.uint32]) -> bytes:
 
 
 def _encode_quotients(gaps: NDArray[np.uint32], parameter: int) -> bytes:
-    """Encode each gap's quotient q in unary, as q zero bits followed by a one bit."""
+    """Encode each Rice quotient q = gap >> `parameter` in unary, as q zero bits followed by a one bit."""
     packed: list[bytes] = []
     partial_byte, bits = 0, 0  # The previous block's incomplete last byte, and its number of used bits.
     for start in range(0, gaps.size, _BLOCK_SIZE):
@@ -189,7 +189,10 @@ def _check_padding(raw: NDArray[np.uint8], count: int, start: int, bit_planes: i
 
 
 def _decode_ends(field: NDArray[np.uint8], count: int) -> NDArray[np.int64]:
-    """Return the positions of the one bits in the unary field. Raise MalformedMessageError unless there are `count`."""
+    """Return the positions of the one bits that end the unary-coded Rice quotients in `field`.
+
+    Raise MalformedMessageError unless there are `count` of them.
+    """
     ends = np.empty(count, dtype=np.int64)
     num_found = 0
     for start in range(0, field.size, _BLOCK_SIZE // 4):
@@ -204,7 +207,10 @@ def _decode_ends(field: NDArray[np.uint8], count: int) -> NDArray[np.int64]:
 
 
 def _remainders(raw: NDArray[np.uint8], count: int, start: int, size: int, parameter: int) -> NDArray[np.uint32]:
-    """Return the lowest `parameter` (at least 1) bits of `size` gaps, starting at gap `start`, a multiple of 8."""
+    """Decode the Rice remainders (the lowest `parameter` >= 1 bits) of `size` of the `count` index gaps in `raw`.
+
+    The first one is gap number `start`, a multiple of 8.
+    """
     byte_planes, bit_planes = divmod(parameter, 8)
     remainders: NDArray[np.uint32] | None = None
     for plane in range(byte_planes):

@@ -1,6 +1,6 @@
 """The worker's side of dynamic data assignment: turns assigned sample ranges into batches and reports trained ones.
 
-A sample number (see `ranges.py`) moves through three stages: it is queued after the server assigned it, pending after
+A sample number (`sample_ranges.py`) has three stages: it is queued after the server assigned it, pending after
 the data loader took it in a batch, and trained after the optimizer step for that batch. The server reassigns every
 number that a report omits, so a report lists the numbers of all three stages.
 
@@ -66,12 +66,15 @@ class _SampleQueue:
         self.ranges += ranges
 
     def raise_target(self, target_size: int) -> None:
-        """Raise the target size, unless the queue is closed."""
+        """Raise the number of samples to keep queued to `target_size`, unless training has ended."""
         if self.target_size:
             self.target_size = max(self.target_size, target_size)
 
     def try_request_refill(self) -> bool:
-        """Record an early request and return True if the queue is below a quarter of its target and has none open."""
+        """Return whether to ask the server for more samples now, and if so record the request.
+
+        That is so if the queue is below a quarter of its target size and no such request is outstanding.
+        """
         if self.refill_requested or 4 * self.size >= self.target_size:
             return False
         self.refill_requested = True
@@ -105,11 +108,13 @@ class _PendingBatches:
 
     @property
     def is_at_pass_start(self) -> bool:
-        """Whether the current pass has had neither a batch nor an optimizer step."""
+        """Whether the current iteration over the data loader has had neither a batch nor an optimizer step."""
         return self._before_first_step and not self._taken_since_step
 
     def restart(self, external_batches: int) -> None:
-        """Begin a pass with empty placeholders for the batches that the loader has from another source."""
+        """Begin an iteration over the data loader, with placeholders for the batches that it has from another
+        source.
+        """
         self._batches = deque([] for _ in range(external_batches))
         self._before_first_step = True
         self._taken_since_step = 0
@@ -119,7 +124,10 @@ class _PendingBatches:
         self._taken_since_step += 1
 
     def count_step(self, pass_exhausted: bool) -> int:
-        """Record an optimizer step and return the estimated number of batches that it consumed."""
+        """Record an optimizer step and return the estimated number of batches that it consumed.
+
+        `pass_exhausted` is whether the data loader has taken its last batch.
+        """
         taken = self._taken_since_step
         if taken and not self._before_first_step:
             self._batches_per_step = taken
@@ -157,12 +165,15 @@ class _TrainedRanges:
             self.unacknowledged = merge_ranges([*self.unacknowledged, *ranges])
 
     def begin_report(self) -> tuple[SampleRange, ...]:
-        """Return the ranges for the next report, and remember which of them the reply will acknowledge."""
+        """Return the trained sample ranges to report to the server, and remember which ones its reply will confirm."""
         self._in_last_report = self.unacknowledged[: MAX_REPORTED_RANGES - MAX_ASSIGNED_RANGES]
         return tuple(merge_ranges([*self._acknowledged, *self._in_last_report]))
 
     def on_reply(self, low_watermark: int) -> None:
-        """Mark the ranges of the last report as acknowledged, and forget those below the server's watermark."""
+        """Mark the last reported samples as acknowledged, and forget those below `low_watermark`.
+
+        The server knows that all samples below that number are trained.
+        """
         self.low_watermark = max(self.low_watermark, low_watermark)
         below_watermark = (0, self.low_watermark)
         acknowledged = merge_ranges([*self._acknowledged, *self._in_last_report])
@@ -203,10 +214,10 @@ class DataCursor:
     def begin_loader_pass(
         self, *, across_epochs: bool = False, external_batches: int = 0, batch_size: int | None = None
     ) -> int:
-        """Begin a pass and return its number. Untrained batches of the previous pass are queued again.
+        """Begin a pass (an iteration over the data loader) and return its number. Untrained batches are queued again.
 
         Args:
-            across_epochs: If True, the pass yields only full batches and continues across epochs until `end_loader_pass`.
+            across_epochs: If True, yield only full batches and continue across epochs until `end_loader_pass`.
             external_batches: Number of batches that the loader has from another source and that are trained first.
             batch_size: Batch size from this pass on; None keeps the current one.
         """
@@ -249,7 +260,7 @@ class DataCursor:
         return batch
 
     def end_loader_pass(self) -> None:
-        """Record that the data loader has taken all batches of the current pass."""
+        """Record that the data loader has taken all batches of its current iteration."""
         self._pass_exhausted = True
 
     def choose_samples_without_server(self) -> None:
@@ -293,7 +304,7 @@ class DataCursor:
         return self._queue.try_request_refill()
 
     def make_report(self) -> DataAssignment:
-        """Return the report for the next heartbeat. Call `on_reply` or `on_reply_lost` before making another one."""
+        """Return the trained, held and requested samples for a heartbeat. Call `on_reply` or `on_reply_lost` next."""
         assigned = merge_ranges([*self._queue.ranges, *self._pending.ranges])
         # Request more only if the ranges of the reply will fit into the next report.
         num_ranges = len(assigned) + len(self._trained.unacknowledged)
@@ -319,5 +330,5 @@ class DataCursor:
         self._is_offline = False
 
     def on_reply_lost(self) -> None:
-        """Record that the last report will get no reply, for example because the stream broke."""
+        """Record that the last report of trained samples will get no reply, for example because the stream broke."""
         self._queue.end_request()

@@ -59,7 +59,7 @@ class DatasetState:
         self._reports_since_watermark = 0
 
     def drop_implausible_sample_numbers(self, report: DataAssignment) -> DataAssignment:
-        """Return the report without sample numbers that are too high to be trusted (`MAX_TRUSTED_SAMPLE_NUMBER`)."""
+        """Return a worker's report of its samples without the sample numbers that are too high to be plausible."""
         limit = max(MAX_TRUSTED_SAMPLE_NUMBER, self.free[-1][0])
         untrusted = [(limit, UNBOUNDED_RANGE_END)]
         return replace(
@@ -70,7 +70,7 @@ class DatasetState:
         )
 
     def reserve_for_unknown_workers(self, report: DataAssignment) -> bool:
-        """Hold back the ranges that a previous server may have assigned. Call this for the first report.
+        """Hold back sample ranges that a previous server may have assigned. Call this for the first worker report.
 
         Workers that have not reported yet may hold or have trained some of the next samples. New assignments therefore
         begin halfway to the end of the epoch, and the skipped ranges are reserved for `UNKNOWN_WORKER`.
@@ -86,7 +86,7 @@ class DatasetState:
         return first > 0
 
     def on_progress_report(self, worker_id: bytes, report: DataAssignment) -> DataAssignment:
-        """Record the ranges that a worker has trained and still holds, and return a reply with new ranges."""
+        """Record the sample ranges that a worker has trained and still holds, and return a reply with new ranges."""
         accounted = [(0, report.low_watermark), *report.trained, *report.assigned]
         if UNKNOWN_WORKER in self.assigned:
             self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.assigned[UNKNOWN_WORKER], accounted)
@@ -111,11 +111,11 @@ class DatasetState:
         return replace(self.spec, assigned=tuple(granted))
 
     def release_worker_samples(self, worker_id: bytes) -> None:
-        """Free all ranges that a worker holds."""
+        """Free all sample ranges that a worker holds, so that they can be assigned to others."""
         self.free = merge_ranges([*self.free, *self.assigned.pop(worker_id, ())])
 
     def untrained_ranges(self) -> list[SampleRange]:
-        """Return all ranges that no worker has reported as trained, in ascending order."""
+        """Return all sample ranges that no worker has reported as trained, in ascending order."""
         return merge_ranges([*self.free, *chain.from_iterable(self.assigned.values())])
 
     @property
@@ -186,11 +186,11 @@ class DataDispatcher:
         return dataset.on_progress_report(worker_id, report)
 
     def on_disconnect(self, worker_id: bytes, now: float) -> None:
-        """Keep a disconnected worker's ranges for one lease, because it continues to train and may reconnect."""
+        """Keep a disconnected worker's samples for one lease period, because it keeps training and may reconnect."""
         self._reconnect_deadlines[worker_id] = now + self._lease_s
 
     def on_leave(self, worker_id: bytes) -> None:
-        """Free the ranges of a worker that has left for good."""
+        """Free the sample ranges of a worker that has left for good."""
         self._reconnect_deadlines.pop(worker_id, None)
         for name, dataset in list(self.datasets.items()):
             dataset.release_worker_samples(worker_id)
@@ -201,7 +201,7 @@ class DataDispatcher:
                 self._reported_names.discard(name)
 
     def export_state(self) -> tuple[DataAssignment, ...]:
-        """Return the untrained ranges of each dataset, for a checkpoint."""
+        """Return the untrained sample ranges of each dataset, for a checkpoint."""
         return tuple(
             replace(dataset.spec, assigned=tuple(_coarsen(dataset.untrained_ranges(), MAX_UNASSIGNED_SAMPLE_RANGES)))
             for dataset in self.datasets.values()

@@ -44,7 +44,7 @@ class DataAssignment:
         seed: Seed for shuffling each epoch.
         is_itemized: Whether the dataset consists of large items, such as files, that are assigned one at a time.
         low_watermark: All sample numbers below this one are trained.
-        trained: In a report, the ranges above the watermark that the worker has trained.
+        trained: In a report, the ranges above `low_watermark` that the worker has trained.
         assigned: In a report, the ranges that the worker still has to train. In a reply, the newly assigned ranges. In
             a checkpoint, all untrained ranges.
         requested: In a report, the number of additional samples that the worker requests.
@@ -86,7 +86,10 @@ def subtract_ranges(ranges: Iterable[SampleRange], excluded: Iterable[SampleRang
 
 
 def sample_indices(sample_range: SampleRange, length: int, seed: int) -> list[int]:
-    """Return the dataset indices of a range of sample numbers, which must lie within one epoch."""
+    """Return the dataset indices of a range of sample numbers, which must lie within one epoch.
+
+    Number `epoch * length + i` is the i-th sample of that epoch, in an order that is shuffled with `seed`.
+    """
     epoch, first = divmod(sample_range[0], length)
     offsets = np.arange(first, first + sample_range[1] - sample_range[0])
     return [int(i) for i in permute(offsets, length, derive_key(seed, DATA_SHUFFLE_KEY_SALT, epoch))]

@@ -34,9 +34,9 @@ class MergeInput:
     Args:
         anchor: The global model before the round. Read-only.
         new_anchor: The global model after the round. A method may overwrite this array and return it in its `Merge`.
-        sent: The update that this worker contributed, after quantization. Read-only. It is zero in buckets that arrived
+        sent: The update that this worker contributed, after quantization. Read-only. It is zero in parts that arrived
             too late, and None if the aggregate contains nothing from this worker.
-        fully_included: Whether the aggregate contains all buckets of this worker's contribution.
+        fully_included: Whether the aggregate contains all parts of this worker's contribution.
         fraction: Fraction of the model's parameters that the round selected, in (0, 1].
         progress: Completed fraction of the run, in [0, 1]; 0 if the run has no known end.
 
@@ -133,16 +133,16 @@ class Method:
 
     @property
     def requires_run_length(self) -> bool:
-        """Whether the method needs `MergeInput.progress`, so that the run must have a known end."""
+        """Whether the method needs the completed fraction of the run, so that the run must have a known end."""
         return False
 
     @property
     def uses_merge(self) -> bool:
-        """Whether the `--merge` option applies to this method."""
+        """Whether the `--merge` option (delay-corrected or overwrite) applies to this method."""
         return False
 
     def with_merge(self, kind: MergeKind) -> Method:
-        """Return the method configured with the run's `--merge` option. Other methods return themselves."""
+        """Return the method configured with the run's `--merge` option, or unchanged if it does not use that option."""
         return self
 
     def required_config(self) -> Mapping[str, Any]:
@@ -258,7 +258,7 @@ def apply_method_config(method: Method, values: Mapping[str, Any], user_specifie
 
 
 def require_selection(method: Method, selection: SelectionKind | None) -> None:
-    """Raise ConfigError if the method does not work with this kind of selection."""
+    """Raise ConfigError if the method does not work with this way of selecting the coordinates to send."""
     if selection in TOP_K_SELECTIONS and method.requires_shared_selection:
         raise ConfigError(
             f"--selection {selection.value} is not for method {method.name}, which {method.requires_shared_selection}"

@@ -42,7 +42,7 @@ MAX_VALLEY_WIDTH = 1e6
 
 
 class PushStrengthSchedule(StrEnum):
-    """How the push λ changes with the completed fraction s of the run."""
+    """How the force λ that pushes workers from their average changes with the completed fraction s of the run."""
 
     CONSTANT = "constant"
     INCREASING = "increasing"
@@ -96,7 +96,7 @@ class Dppf(Method):
         return self.schedule is not PushStrengthSchedule.CONSTANT
 
     def push_strength_at(self, progress: float) -> float:
-        """Return the push λ when the fraction `progress` of the run is complete."""
+        """Return the force λ that pushes workers apart when the fraction `progress` of the run is complete."""
         match self.schedule:
             case PushStrengthSchedule.CONSTANT:
                 return self.push

@@ -59,7 +59,7 @@ class Merge:
 
 
 class MergeKind(StrEnum):
-    """The values of the `--merge` option."""
+    """How a worker applies a late average: keeping the steps that it has taken since, or overwriting them."""
 
     DELAY_CORRECTED = "delay-corrected"
     OVERWRITE = "overwrite"
@@ -68,7 +68,7 @@ class MergeKind(StrEnum):
 def rejoin_projection_factor(progress_dot_gain: float, gain_dot_gain: float) -> float:
     """Return the factor β with which a worker rejoins after an absence, in x = c + u − βg.
 
-    Here c is the current global model, u is the worker's unsent progress, and g is the change of the global model
+    Here c is the current global model, u is the worker's unsent local change, and g is the change of the global model
     during the absence. β = clip(⟨u, g⟩ / ⟨g, g⟩, 0, 1) removes the progress that the other workers have made too. After
     a long absence, u and g point in nearly the same direction, so x = c + u would overshoot.
 

@@ -30,7 +30,7 @@ MAX_MINIBATCHES_PER_ROUND = 10**9
 
 
 class MixVrSchedule(StrEnum):
-    """How γ, β and the step size depend on the step number t."""
+    """How MixVR's averaging weight γ, its momentum parameter β and its step size depend on the step number t."""
 
     THEORY = "theory"
     """β = 1/t, γ = 2/(t + 2), and the step size is η t."""
@@ -83,16 +83,19 @@ class MixVr(Method):
 
     @property
     def averaging_batches(self) -> int:
-        """Number of minibatches that the synchronization uses, ⌈αK⌉."""
+        """Number of minibatches that the synchronization uses, ⌈`sync_fraction` · `budget`⌉."""
         return math.ceil(self.sync_fraction * self.budget - 1e-9)
 
     @property
     def local_steps(self) -> int:
-        """Number of local steps per round, ⌊(1 − α)K⌋."""
+        """Number of local steps per round: the minibatches of `budget` that the synchronization does not use."""
         return self.budget - self.averaging_batches
 
     def step_coefficients(self, t: int) -> tuple[float, float, float]:
-        """Return (factor of the learning rate, γ, β) for step `t` ≥ 1. β is 1 at first, when there is no estimator."""
+        """Return (learning rate factor, averaging weight γ, momentum parameter β) for step `t` ≥ 1.
+
+        β is 1 in the first step, when there is no gradient estimate yet.
+        """
         if self.schedule is MixVrSchedule.THEORY:
             return float(t), 2.0 / (t + 2), 1.0 / t
         return 1.0, self.gamma, self.beta if t > 1 else 1.0

@@ -43,7 +43,7 @@ class AllReduceChunk:
         return self.size * ITEM_BYTES[self.dtype]
 
     def header(self) -> AllReduceChunk:
-        """Return the fields that all chunks of the call share."""
+        """Return this chunk without its offset and values, which leaves the fields that all chunks of a call share."""
         return replace(self, offset=0, values=b"")
 
     def validate(self) -> None:

@@ -44,7 +44,7 @@ class Bucket:
 def make_buckets(
     num_selected: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes(), bucket_size: int | None = None
 ) -> tuple[Bucket, ...]:
-    """Return the buckets of a round: first those of the selected parameters, then those of the buffers.
+    """Return a round's buckets (ranges that are averaged as a unit): first for the parameters, then for the buffers.
 
     Args:
         num_selected: Number of coordinates that the round selects.
@@ -67,7 +67,10 @@ def make_buckets(
 
 
 def chunk_ranges(bucket: Bucket, max_positions: int) -> Iterator[tuple[int, int]]:
-    """Yield (offset, length) of each chunk of a bucket. The length is `max_positions`, rounded to the alignment."""
+    """Split a range of values into messages, and yield (offset, length) of each.
+
+    The length is `max_positions`, rounded to a multiple of `bucket.alignment`.
+    """
     step = max(bucket.alignment, max_positions // bucket.alignment * bucket.alignment)
     for offset in range(0, bucket.size, step):
         yield offset, min(step, bucket.size - offset)

@@ -20,14 +20,14 @@ class SavedState:
         term: Term of the server that saved the state.
         config: Configuration of the run.
         layout: Layout of the model.
-        replica: The global model with its position, digest, histories and inclusion table.
+        replica: The global model with its term, round, checksum, history and each worker's last included update.
         residual: The error-feedback residual, float32 of shape (num_parameters,); None if the server had none.
         elapsed_s: Run time in seconds.
         finish_reason: Reason why the run finished; empty if it has not.
         residual_lost_round: Last round whose residual was lost in a recovery from a worker's replica; 0 if none was.
         data: The samples of each split dataset that remain to be processed.
         pending_stop_reason: Reason of a stop request that has not ended the run yet; otherwise empty.
-        lost_progress: Reason, by worker name, why a worker's last progress is missing from the final model.
+        lost_progress: Reason, by worker name, why a worker's last local training is missing from the final model.
 
     Raises:
         MalformedMessageError: If the sizes of the arrays do not match the layout.
@@ -76,6 +76,9 @@ class SavedState:
         return bool(self.finish_reason) and has_changed and all(limit > reached[flag] for flag, limit in limits.items())
 
     def with_restart_generation(self, generation: int) -> SavedState:
-        """Return this state as the start of a new generation, which replaces any state that workers hold."""
+        """Return this state as the start of a rolled-back or extended run, with the restart counter `generation`.
+
+        Workers discard any state with a lower counter.
+        """
         config = replace(self.config, generation=generation, generation_round=self.replica.position.round)
         return replace(self, config=config, finish_reason="", pending_stop_reason="", lost_progress={})

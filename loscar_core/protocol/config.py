@@ -42,14 +42,14 @@ def run_id_from_name(text: str) -> bytes:
 
 
 class FinalRound(StrEnum):
-    """How a run ends: `DENSE` collects every worker's unsent progress on all coordinates, and `NONE` just stops."""
+    """How a run ends: `DENSE` collects every worker's unsent changes on all coordinates, and `NONE` just stops."""
 
     DENSE = "dense"
     NONE = "none"
 
 
 class Aggregation(StrEnum):
-    """How the server combines the contributions to a round; see `loscar_core.server.aggregation.update_rule`."""
+    """How the server combines the workers' updates in a round: as a plain mean, or as a weighted and rescaled mean."""
 
     ADAPTIVE = "adaptive"
     """Weights follow the workers' recent steps, and the aggregate is longer where the updates disagree."""
@@ -69,8 +69,8 @@ class RunConfig:
 
     Attributes:
         aggregation: None means `ADAPTIVE` for LOSCAR-SGD, and `MEAN` for the other methods, whose papers use the mean.
-        local_steps: N in the paper. With None, a worker contributes as soon as the round's pause is over.
-        overlap_steps: Q in the paper. With 0, rounds block. With None, a worker merges when the aggregate arrives.
+        local_steps: Steps from a merge to the next update (N). With None, a worker sends after `sync_interval_s`.
+        overlap_steps: Steps from an update to its merge (Q). With 0, rounds block; with None, it is merged on arrival.
         name: Name of the run as the user gave it; empty if the run has only an ID.
         generation: Increases with each rollback or extension of the run. A state of an earlier generation never
             replaces one of a later generation, even if it has more rounds.
@@ -181,7 +181,7 @@ class RunConfig:
         return {"--rounds": self.rounds, "--duration": self.duration_s, "--max-steps": self.max_steps}
 
     def end_marker(self, run_id: bytes) -> bytes:
-        """Return bytes that identify the run's end: the run ID, followed by the generation unless that is 0."""
+        """Return bytes that identify this end of the run: its ID, followed by its restart counter unless that is 0."""
         return run_id + self.generation.to_bytes(8, "big") if self.generation else run_id
 
     def with_server_overrides(self, server: RunConfig) -> RunConfig:

@@ -62,7 +62,7 @@ def as_bytes(values: NDArray[Any]) -> memoryview:
 
 @dataclass
 class GlobalModelReplica:
-    """The global model at one position, with the metadata that is replicated along with it.
+    """A copy of the global model after some round, with the metadata that is replicated along with it.
 
     Attributes:
         vector: The parameters, float32 of shape (num_parameters,).
@@ -88,12 +88,12 @@ class GlobalModelReplica:
 
     @classmethod
     def initial(cls, vector: Floats, buffers: Floats) -> Self:
-        """Create the replica before round 1. The arrays are not copied."""
+        """Create a copy of the global model as it is before round 1. The arrays are not copied."""
         return cls(vector, buffers, digest=state_checksum(vector, buffers), mutable_buffer_size=0)
 
     @classmethod
     def from_snapshot(cls, header: SnapshotHeader, vector: Floats, buffers: Floats) -> Self:
-        """Create a replica from a snapshot's header and arrays. The arrays are not copied."""
+        """Create a copy of the global model from transferred metadata, parameters and buffers, sharing the arrays."""
         table = InclusionTable(header.inclusion)
         replica = cls(
             vector, buffers, header.position, header.digest, header.term_history, table, members=header.members
@@ -103,7 +103,7 @@ class GlobalModelReplica:
         return replica
 
     def snapshot_header(self, config: RunConfig, elapsed_s: float, num_recent_rounds: int) -> SnapshotHeader:
-        """Return the replica's metadata for a snapshot, with the latest `num_recent_rounds` history entries."""
+        """Return the metadata that is sent along with this model, including its last `num_recent_rounds` rounds."""
         inclusion, history = self.inclusion.entries(), self.history.last(num_recent_rounds)
         return SnapshotHeader(
             self.position, self.digest, self.term_history, inclusion, history, self.members, config, max(0.0, elapsed_s)
@@ -126,7 +126,7 @@ class GlobalModelReplica:
         return duplicate
 
     def gather(self, plan: RoundPlan, indices: Indexer, start: int, stop: int) -> Floats:
-        """Return the parameters at positions [start, stop) of the selection `indices`. The result may be a view."""
+        """Return the parameters at the coordinates `indices[start:stop]` of a round. The result may be a view."""
         if isinstance(indices, slice):
             return self.vector[indices][start:stop]
         if plan.selection is SelectionKind.ALL:
@@ -145,7 +145,7 @@ class GlobalModelReplica:
         roster: Sequence[bytes | None],
         members: int,
     ) -> None:
-        """Apply a complete round to the replica (R1).
+        """Write the result of a complete round into this copy of the global model.
 
         Args:
             term: Term of the server that committed the round.
@@ -154,8 +154,8 @@ class GlobalModelReplica:
             values: New float32 values of those coordinates.
             buffers: New buffer vector, which is not copied, or None if the buffers are unchanged.
             digest: Result of `next_digest` for this round.
-            bitmaps: For each bucket, the slots that it included.
-            roster: The incarnation in each slot, or None for a free slot.
+            bitmaps: For each separately averaged range of the round, the workers that it includes.
+            roster: ID of the worker process that each bit of a bitmap stands for, or None for an unused bit.
             members: Number of members that the round was opened for.
         """
         if plan.round != self.position.round + 1:
@@ -174,17 +174,17 @@ class GlobalModelReplica:
         self.members = members
 
     def digest_at_position(self, position: Position) -> int | None:
-        """Return the digest that this replica had at `position`, or None if its history does not contain it."""
+        """Return the checksum that this model had at `position` (a term and a round), or None if it is not recorded."""
         return self.digest if position == self.position else self.history.digest_at(position)
 
     def has_reached_position(self, position: Position) -> bool:
-        """Return whether this replica is at `position` or has passed through it, judging by term and round alone."""
+        """Return whether this model is at `position` (a term and a round) or has passed it, ignoring checksums."""
         if position.round == 0:
             return self.position.round > 0 or self.position == position
         return position.round <= self.position.round and self.term_history.term_of(position.round) == position.term
 
     def descends_from(self, position: Position, digest: int) -> bool:
-        """Return whether this replica is, or once was, at `position` with `digest`.
+        """Return whether this model is, or once was, at `position` (a term and a round) with the checksum `digest`.
 
         If the history no longer has the digest of that position, only the term of its round is compared.
         """
@@ -194,7 +194,10 @@ class GlobalModelReplica:
         return position.round < self.position.round and self.term_history.term_of(position.round) == position.term
 
     def next_digest(self, plan: RoundPlan, indexer: Indexer, values: Floats, buffers: Floats | None) -> int:
-        """Return the digest after a round that writes `values` to `indexer` and, unless None, replaces the buffers."""
+        """Return the model's chained checksum after a round writes `values` at the coordinates `indexer`.
+
+        `buffers` are the model's new buffers, or None if the round leaves them unchanged.
+        """
         digest = self.digest
         if plan.is_top_k:  # In other rounds, the selection's checksum already covers the indices.
             digest = crc32(as_bytes(as_indices(indexer).astype("<i8", copy=False)), digest)
@@ -202,7 +205,7 @@ class GlobalModelReplica:
         return digest if buffers is None else crc32(as_bytes(buffers), digest)
 
     def snapshot_values(self, indices: Indices | None, start: int, stop: int) -> Floats:
-        """Return values [start, stop) of a snapshot: the parameters at `indices` (all if None), then the buffers."""
+        """Return values [start, stop) of a download: the parameters at `indices` (all if None), then the buffers."""
         size = self.vector.size if indices is None else indices.size
         pieces = []
         if start < size:

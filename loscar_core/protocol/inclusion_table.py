@@ -1,7 +1,7 @@
 """The inclusion table, which records each member's last contribution that is part of the global model.
 
 After a connection breaks, a worker consults the table to decide whether its contribution in flight was applied or must
-be sent again (R2).
+be sent again (rule R2 in proto/SPEC.md).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class InclusionEntry:
 
     Attributes:
         round: Round of the contribution. For a straggler's update, the last round committed before it was applied.
-        buckets: Bitmap of the contribution's buckets that were included.
+        buckets: Bitmap of the contribution's buckets (separately averaged ranges) that were included.
         async_round: For a straggler's update, the number of its asynchronous round; otherwise 0.
     """
 
@@ -40,7 +40,7 @@ class InclusionEntry:
 
 
 class InclusionTable:
-    """Maps each incarnation to the last round, and the buckets of it, that included its contribution.
+    """Maps the ID of each worker process to the last round that averaged its update, and to the parts averaged.
 
     Rounds are recorded as bitmaps and converted to entries lazily, so recording a round takes the same time for any
     number of members.
@@ -51,13 +51,14 @@ class InclusionTable:
         self._pending: list[tuple[int, tuple[bytes, ...], Sequence[bytes | None]]] = []
 
     def record_round(self, round_: int, bitmaps: Sequence[bytes], roster: Sequence[bytes | None]) -> None:
-        """Record which members a committed round included.
+        """Record which workers' updates a committed round averaged.
 
         Args:
             round_: Number of the round.
-            bitmaps: For each bucket, the slots that it included. Bit s, counted from the least significant, is slot s.
-            roster: The incarnation in each slot during that round (R8). It is not copied, so the caller must replace
-                the list, not modify it, when a slot is reassigned.
+            bitmaps: For each separately averaged range of the round, the workers that it includes. Bit s, counted
+                from the least significant, stands for `roster[s]`.
+            roster: The process ID at each worker index during that round. It is not copied, so the caller must
+                replace the list, not modify it, when an index is reassigned.
         """
         frozen_bitmaps = tuple(bitmaps)
         if self._pending and self._pending[-1][1] == frozen_bitmaps and self._pending[-1][2] is roster:
@@ -91,7 +92,7 @@ class InclusionTable:
             self._entries = {EVICTED_ENTRIES_KEY: InclusionEntry(evicted_round), **self._entries}
 
     def record_async(self, entries: Mapping[bytes, InclusionEntry]) -> None:
-        """Record the entries of stragglers' updates, which appear in no round's bitmaps."""
+        """Record stragglers' asynchronous updates, by process ID. They are applied outside the regular rounds."""
         if entries:
             self._apply_pending()
         for incarnation, entry in entries.items():
@@ -99,42 +100,48 @@ class InclusionTable:
             self._entries[incarnation] = entry
 
     def entry_for(self, incarnation: bytes) -> InclusionEntry:
-        """Return the entry of an incarnation, or an entry with round 0 if the table has none."""
+        """Return the last averaged update of the worker process with this ID, or an entry with round 0 if unknown."""
         self._apply_pending()
         return self._entries.get(incarnation, InclusionEntry())
 
     def entries_for_worker(self, incarnation: bytes) -> dict[bytes, InclusionEntry]:
-        """Return the entries of all incarnations of the worker that `incarnation` belongs to."""
+        """Return the last averaged update of each process of the worker that owns the process ID `incarnation`."""
         self._apply_pending()
         worker_id = worker_id_of(incarnation)
         return {i: entry for i, entry in self._entries.items() if worker_id_of(i) == worker_id}
 
     def latest_for_worker(self, incarnation: bytes) -> InclusionEntry:
-        """Return the latest entry of the worker that `incarnation` belongs to, or an entry with round 0."""
+        """Return the last averaged update of the worker that owns the process ID `incarnation`; round 0 if unknown."""
         return max(
             self.entries_for_worker(incarnation).values(), key=lambda entry: entry.sort_key, default=InclusionEntry()
         )
 
     def knows_if_included(self, incarnation: bytes, round_: int) -> bool:
-        """Return whether the table shows if a contribution to `round_` was included, which an eviction can prevent."""
+        """Return whether the table can tell if `round_` averaged an update of the worker process `incarnation`.
+
+        It cannot if the entry of that process may have been evicted.
+        """
         self._apply_pending()
         return incarnation in self._entries or round_ > self.entry_for(EVICTED_ENTRIES_KEY).round
 
     def workers_last_included_in(self, round_: int) -> dict[bytes, bytes]:
-        """Return the incarnation, by worker ID, of each entry that records a synchronous contribution to `round_`."""
+        """Return the process ID, by worker ID, of each process whose last averaged update was in the round `round_`.
+
+        Stragglers' asynchronous updates do not count.
+        """
         self._apply_pending()
         return {
             worker_id_of(i): i for i, entry in self._entries.items() if entry.round == round_ and not entry.async_round
         }
 
     def latest_by_worker(self) -> dict[bytes, InclusionEntry]:
-        """Return each worker's latest entry among all of its incarnations, by worker ID."""
+        """Return each worker's last averaged update among all of its processes, by worker ID."""
         self._apply_pending()
         by_age = sorted(self._entries.items(), key=lambda item: item[1].sort_key)
         return {worker_id_of(incarnation): entry for incarnation, entry in by_age if incarnation != EVICTED_ENTRIES_KEY}
 
     def entries(self) -> dict[bytes, InclusionEntry]:
-        """Return a copy of all entries, by incarnation."""
+        """Return a copy of all entries, by the ID of the worker process."""
         self._apply_pending()
         return dict(self._entries)
 

@@ -50,7 +50,7 @@ class LeaveReason(StrEnum):
     STEPPED_DOWN = "stepped-down"
     """The server learned of a later term, or of a conflicting replica of its run."""
     NO_QUORUM = "no-quorum"
-    """The server lost its quorum, so the worker should try its other server addresses (R9)."""
+    """The server lost its quorum, so the worker should try its other server addresses."""
 
 
 RECONNECT_REASONS = frozenset(
@@ -66,7 +66,7 @@ RECONNECT_REASONS = frozenset(
 
 
 class SnapshotKind(IntEnum):
-    """What a snapshot contains. The numbers are the values on the wire."""
+    """The purpose of a model transfer between a worker and the server. The numbers are the values on the wire."""
 
     INITIAL_MODEL = 0
     """Worker to server: the model that the run starts from."""
@@ -88,11 +88,11 @@ NUM_RECENT_ROUNDS = MAX_FULL_SYNC_ROUNDS
 
 @dataclass(frozen=True, slots=True)
 class PartialSnapshot:
-    """Describes the prefix of a full snapshot that a worker received before its stream broke.
+    """Describes the prefix of the global model that a worker received before its stream broke.
 
     Attributes:
-        position: Position of the snapshot, advanced by the rounds that were committed during the transfer.
-        digest: Digest at that position.
+        position: Term and round of that model, advanced by the rounds that were committed during the transfer.
+        digest: Checksum of the model after that round.
         filled: Number of parameters received, counted from the first.
     """
 
@@ -103,23 +103,23 @@ class PartialSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The worker's first message on every stream. It identifies the worker and describes its replica, the anchor.
+    """The worker's first message on every stream. It identifies the worker and its anchor (its global model copy).
 
     Attributes:
         protocol_version: The worker's `PROTOCOL_VERSION`.
         run_id: 16-byte ID of the run to join, or empty to join any run.
         name: Name of the worker.
         incarnation: 16-byte ID of this worker process.
-        slot: The requested slot, or None for the lowest free one.
+        slot: The requested worker index, or None for the lowest free one.
         layout: Layout of the worker's model.
         vector_checksum: CRC-32 of the anchor's parameters followed by its buffers.
         term: Highest term that the worker has seen; 0 for a new worker.
         members: Number of members of the last round that the worker committed.
-        position: Position of the anchor; (0, 0) for a new worker.
-        digest: Digest of the anchor.
+        position: Term and round of the anchor; (0, 0) for a new worker.
+        digest: Chained checksum of the anchor.
         term_history: Which term committed which of the anchor's rounds.
         recent_rounds: The last rounds that the worker committed, oldest first.
-        other_servers: Whether the worker knows several addresses, so that the run may continue elsewhere (R9).
+        other_servers: Whether the worker knows several addresses, so that the run may continue elsewhere.
         further_address: Whether this server is not the worker's first address. No run starts on such a server.
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
         partial_snapshot: The snapshot transfer that was interrupted when the last stream broke, if any.
@@ -129,9 +129,9 @@ class Hello:
         previous_checksum: `vector_checksum` before the anchor's last round, or None if unknown.
         config: The run's configuration as the worker knows it; None if it has no replica.
         elapsed_s: Run time in seconds as the worker knows it.
-        inclusion: The inclusion table's entries for all incarnations of this worker.
+        inclusion: The last update that the global model includes from each process of this worker.
         probed_position: Position of the run at the worker's other addresses, or (0, 0) if none of them hosts it. None
-            if an address did not reply, or if this process has not probed them yet (R18).
+            if an address did not reply, or if this process has not probed them yet.
     """
 
     protocol_version: int
@@ -161,15 +161,15 @@ class Hello:
 
     @property
     def has_model_state(self) -> bool:
-        """Whether the worker has a replica of the run, even if that is only the initial model."""
+        """Whether the worker has a copy of the run's global model, even if that is only the initial model."""
         return self.position.term > 0 and self.digest != 0
 
     def is_from_before_restart(self, config: RunConfig) -> bool:
-        """Return whether the worker's state is from before the run's last rollback or extension."""
+        """Return whether the worker's state is from before the run was last rolled back or continued past its end."""
         return self.config is not None and self.config.generation < config.generation
 
     def without_state(self) -> Hello:
-        """Return this hello as if the worker had no replica, but still knew the run's term."""
+        """Return this hello as if the worker had no copy of the global model, but still knew the run's term."""
         return replace(
             self,
             position=Position(self.position.term),
@@ -194,7 +194,7 @@ class Contribution:
     Attributes:
         term: Term of the server that the chunk is meant for. A server ignores chunks of earlier terms.
         round: Number of the round.
-        bucket: Index of the bucket.
+        bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
         offset: Position of the chunk's first value in the bucket.
         values: Values in the round's wire dtype, or float32 for buffers.
         checksum: `RoundPlan.checksum` as the worker computed it.
@@ -233,7 +233,7 @@ class WorkerReport:
         elapsed_s: Run time in seconds on the worker's clock.
         sent: Number of contributions sent.
         included: Number of contributions that their rounds included.
-        deferred: Number of contributions that missed their rounds, so that their progress is sent later.
+        deferred: Number of contributions that missed their rounds, so that their changes are sent later.
         bytes_up: Bytes of values and indices sent.
         bytes_down: Bytes of values and indices received.
         rtt_s: Round-trip time of the last heartbeat, or None before the first reply.
@@ -265,7 +265,7 @@ class Heartbeat:
         timestamp_ns: Time on the worker's monotonic clock, which the reply echoes.
         round: Last round that the worker has merged into its model.
         report: The worker's metrics.
-        data: The worker's assignment in each split dataset.
+        data: The worker's assigned samples in each dataset that is split among the workers.
     """
 
     timestamp_ns: int
@@ -276,7 +276,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """One chunk of a snapshot, sent in either direction. A snapshot consists of parameters followed by buffers.
+    """One chunk of a model snapshot (its parameters followed by its buffers), sent in either direction.
 
     Attributes:
         kind: What the snapshot contains.
@@ -308,14 +308,14 @@ class SnapshotChunk:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """Reports that the worker has the global model at `position`, so that it can take part in rounds."""
+    """Reports that the worker has the global model at `position` (a term and a round), so it can join rounds."""
 
     position: Position
 
 
 @dataclass(frozen=True, slots=True)
 class ResyncRequest:
-    """Asks for a full snapshot, because the worker's digest after `round` differs from the server's."""
+    """Asks for the entire global model, because the worker's copy has the wrong checksum after `round`."""
 
     round: int
 
@@ -325,7 +325,7 @@ class StopRun:
     """Asks the server to end the run after the open round.
 
     The server forwards an accepted request to its members. They repeat it to every server that they connect to, so that
-    it survives a server crash (R16).
+    it survives a server crash.
 
     Attributes:
         reason: Reason for stopping, shown in logs and in the status.
@@ -346,13 +346,13 @@ class Leave:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHeader:
-    """The metadata of a worker's replica. The worker sends it before the snapshot that a recovering server requested.
+    """The metadata of a worker's copy of the global model, sent before the copy itself to a recovering server.
 
     Attributes:
-        position: Position of the replica.
-        digest: Digest of the replica.
+        position: Term and number of the model's last round.
+        digest: Chained checksum of the model.
         term_history: Which term committed which rounds.
-        inclusion: The inclusion table at `position`.
+        inclusion: The last update that the model includes from each worker process, by process ID.
         recent_rounds: The last committed rounds, oldest first.
         members: Number of members of the last committed round.
         config: Configuration of the run.
@@ -393,11 +393,11 @@ class Welcome:
     Attributes:
         run_id: ID of the run, 16 bytes.
         term: Term of this server process.
-        slot: Slot assigned to the worker.
+        slot: The index assigned to the worker in the run.
         config: Configuration of the run.
         heartbeat_s: Seconds between two heartbeats.
         lease_s: Seconds without a message after which the server drops the worker.
-        roster: The incarnation in each slot, or empty bytes for a free slot.
+        roster: ID of the worker process in each slot, or empty bytes for a free slot.
         elapsed_s: Run time in seconds; negative before round 1 opens.
         pending_workers: Number of workers that the start of the run still waits for; 0 once it has started.
         recovering: Whether the server is still recovering its state from the workers. If so, another welcome follows.
@@ -421,25 +421,25 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """Asks a worker to upload its initial model, or its anchor preceded by a `SnapshotHeader`."""
+    """Asks a worker to upload its initial model, or its copy of the global model preceded by a `SnapshotHeader`."""
 
     kind: SnapshotKind
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """Announces the snapshot that brings a worker's replica up to the server's. `SnapshotChunk` messages follow.
+    """Announces the values that update a worker's replica of the global model. `SnapshotChunk` messages follow.
 
     Rounds that are committed during the transfer are sent as usual.
 
     Attributes:
-        position: Position of the server's replica.
-        digest: Digest of the server's replica.
+        position: Term and round of the server's replica.
+        digest: Chained checksum of the server's replica.
         term_history: Term history of the server's replica.
         base_round: Last round that the two replicas have in common.
         plans: Plans of the missed rounds, whose coordinates follow. If empty and not `full`, the worker is up to date.
         full: Whether the complete model follows.
-        inclusion: The complete inclusion table at `position`.
+        inclusion: The last update that the model includes from each worker process, by process ID.
         recent_rounds: The server's last committed rounds, oldest first.
         members: Number of members of the last committed round.
         resume_offset: With `full`, the number of parameters that the worker keeps from an interrupted transfer. Those
@@ -481,7 +481,7 @@ class OpenRound:
 
 @dataclass(frozen=True, slots=True)
 class SlotAssignment:
-    """Assigns a slot, and thus its bit in later rounds' bitmaps, to an incarnation. Empty bytes free the slot."""
+    """Assigns a slot (a worker index in the run) to the process with the ID `incarnation`. An empty ID frees it."""
 
     slot: int
     incarnation: bytes
@@ -489,7 +489,7 @@ class SlotAssignment:
 
 @dataclass(frozen=True, slots=True)
 class RosterChange:
-    """The slots that were reassigned since the previous round. It precedes the next round's aggregates (R8)."""
+    """The worker indices that were reassigned since the previous round. It is sent before the next round's results."""
 
     slots: tuple[SlotAssignment, ...]
 
@@ -500,10 +500,10 @@ class AggregateChunk:
 
     Attributes:
         round: Number of the round.
-        bucket: Index of the bucket.
+        bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
         offset: Position of the chunk's first value in the bucket.
         values: Encoded values. They are empty for unchanged buffers, and for a bucket that a snapshot will cover.
-        included: Bitmap of the slots whose contributions the bucket includes. Only its first chunk has it.
+        included: Bitmap of the workers whose contributions the bucket includes. Only its first chunk has it.
         indices: In a top-k round, the Rice-coded coordinates of the values.
         base: In a top-k round, the coordinate to which `indices` are relative.
         total: In a top-k round, the number of values in all chunks of the bucket.
@@ -521,7 +521,7 @@ class AggregateChunk:
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """Commits a round after all of its aggregates were sent, and opens the next one (R1).
+    """Commits a round after all of its aggregates were sent, and opens the next one.
 
     Attributes:
         round: Number of the committed round.
@@ -530,7 +530,7 @@ class Commit:
         plan: Plan of the next round.
         elapsed_ms: Run time in milliseconds.
         pause_ms: Milliseconds until workers without fixed local steps contribute to the next round.
-        async_applied: Inclusion entries, by incarnation, of the stragglers' updates applied since the last commit.
+        async_applied: The stragglers' updates that were applied since the last commit, by process ID.
     """
 
     round: int

@@ -134,7 +134,7 @@ class Shard:
     """One of several servers that each own a range of the model's coordinates and run their own rounds.
 
     Attributes:
-        index: Index of the shard, from 0. Shard 0 also owns the buffers, assigns slots and ends the run.
+        index: Index of the shard, from 0. Shard 0 also owns the buffers, numbers the workers and ends the run.
         count: Number of shards.
 
     Raises:

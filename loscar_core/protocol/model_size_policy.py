@@ -34,11 +34,11 @@ class MemoryPolicy:
         residual_on_disk: Whether the server keeps its error-feedback residual in a memory-mapped file.
         prefers_small_rounds: Whether the auto-tuner makes rounds smaller than speed alone would require.
         stages_in_bfloat16: Whether a worker holds staged deltas and pending merges in bfloat16. The rounding error
-            remains in the worker's unsent progress.
+            remains in the worker's unsent changes.
         keeps_contributions_encoded: Whether waiting contributions are kept only in their wire dtype, and decoded
             again when they are needed.
         spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files.
-        avoids_snapshots: Whether the server tolerates more lag before it demotes a member or sends it a full snapshot.
+        avoids_snapshots: Whether the server tolerates more lag before it marks a straggler or resends the model.
         max_stragglers_in_memory: Number of stragglers' replicas that the server keeps in RAM. Others are in files.
     """
 

@@ -121,17 +121,17 @@ class RoundPlan:
         return as_indices(self.indexer(seed, num_parameters))
 
     def size(self, seed: int, num_parameters: int) -> int:
-        """Return the exact number of selected coordinates, which may be slightly below `count` in a sweep."""
+        """Return the exact number of selected coordinates, which is below `count` if the model divides unevenly."""
         return selection_size(self.selection, seed, self.round, num_parameters, self.count)
 
     def buckets(
         self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes()
     ) -> tuple[Bucket, ...]:
-        """Return the round's buckets for a model with `buffer_size` buffer values."""
+        """Return the ranges of the round's values that are averaged as units, including `buffer_size` buffer values."""
         return _cached_buckets(self, seed, num_parameters, buffer_size, sizes)
 
     def checksum(self, seed: int, num_parameters: int, sizes: TransferSizes = TransferSizes()) -> int:
-        """Return a checksum with which two peers verify that they use the same coordinates and buckets."""
+        """Return a checksum with which two peers verify that they select and split the coordinates identically."""
         return _cached_checksum(self, seed, num_parameters, sizes)
 
 
@@ -156,7 +156,7 @@ def _cached_buckets(
 
 
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> SelectionKind:
-    """Return the selection of regular rounds: the configured one, or else the memory policy's default."""
+    """Return how training rounds select coordinates: as configured, or else by the default for the model's size."""
     if config.selection is not None:
         return config.selection
     return SelectionKind.RANGE if MemoryPolicy.for_model(num_parameters, sizes).selects_ranges else SelectionKind.SWEEP
@@ -191,7 +191,7 @@ def plan_round(
     Args:
         config: Configuration of the run.
         num_parameters: Number of parameters of the model.
-        sizes: Sizes that determine the memory policy.
+        sizes: Sizes that determine whether the model is large enough to need several final rounds.
         round_: Number of the round.
         count: Number of coordinates in a regular round.
         wire_dtype: Wire dtype of a regular round.
@@ -245,7 +245,7 @@ def num_final_rounds(config: RunConfig, num_parameters: int, sizes: TransferSize
 
 
 def covers_all_coordinates(plans: Sequence[RoundPlan], num_parameters: int) -> bool:
-    """Return whether the run of equal plans at the end of `plans` consists of complete sweeps over the model."""
+    """Return whether the trailing rounds of `plans` that differ only in number cover all coordinates equally often."""
     last = plans[-1]
     num_equal = sum(1 for _ in takewhile(last.equals_except_round, reversed(plans)))
     return num_equal % rounds_to_cover_model(num_parameters, last.count) == 0
@@ -258,7 +258,7 @@ def make_end_of_run_plan(round_: int) -> RoundPlan:
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """A committed round: the replica's position and digest after it, and its plan."""
+    """A committed round: its term and number, its plan, and the global model's checksum after it."""
 
     position: Position
     plan: RoundPlan
@@ -266,12 +266,12 @@ class HistoryEntry:
 
 
 def ends_with_async_round(recent_rounds: Sequence[HistoryEntry]) -> bool:
-    """Return whether the last round was a straggler's, in which case no other worker has the same replica."""
+    """Return whether the last round was a straggler's, in which case no other worker has the same global model."""
     return bool(recent_rounds) and recent_rounds[-1].plan.kind.is_async
 
 
 class RoundHistory:
-    """The last `HISTORY_ROUNDS` committed rounds of a replica, oldest first."""
+    """The last `HISTORY_ROUNDS` committed rounds of a copy of the global model, oldest first."""
 
     def __init__(self) -> None:
         self._entries: deque[HistoryEntry] = deque(maxlen=HISTORY_ROUNDS)
@@ -296,7 +296,9 @@ class RoundHistory:
         return plans if len(plans) == max(0, until - round_) else None
 
     def digest_at(self, position: Position) -> int | None:
-        """Return the digest at `position`, or None if the history does not contain that position."""
+        """Return the model's checksum at `position` (a term and a round), or None if the history does not contain
+        it.
+        """
         for entry in reversed(self._entries):
             if entry.position == position:
                 return entry.digest
@@ -306,9 +308,9 @@ class RoundHistory:
 def missed_coordinates(
     seed: int, num_parameters: int, plans: tuple[RoundPlan, ...] | None, sizes: TransferSizes
 ) -> NDArray[np.int64] | None:
-    """Return the sorted union of the coordinates of the missed rounds, or None if a full snapshot is needed.
+    """Return the sorted union of the coordinates of the missed rounds, or None if the entire model is needed.
 
-    A full snapshot is needed if `plans` is None, if a round was dense or top-k, or if the rounds together selected more
+    The entire model is sent if `plans` is None, if a round was dense or top-k, or if the rounds together selected more
     than half of the model or more than `sizes.max_partial_catch_up` coordinates.
 
     Raises:

@@ -1,6 +1,6 @@
 """Positions and term histories, which let two replicas of a run be compared, as in Raft.
 
-A position (term, round) says how far a replica has advanced. Every server process opens a new term (R4), so two servers
+A position (term, round) says how far a replica has advanced. Every server process opens a new term, so two servers
 that both commit round 12 produce different positions. A term history lists which term committed which rounds, and so
 determines the last round that two replicas have in common.
 """
@@ -14,7 +14,7 @@ from loscar_core.errors import ConfigError, MalformedMessageError
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """The position of a replica: it has committed `round` rounds, the last of them in server term `term`.
+    """How far a copy of the global model is: it has committed `round` rounds, the last of them in server term `term`.
 
     Positions are ordered by term first. A worker that has never joined is at (0, 0).
     """
@@ -53,7 +53,7 @@ class TermHistory:
                 raise MalformedMessageError(f"term history {self.term_starts} is not strictly increasing")
 
     def with_commit(self, position: Position) -> TermHistory:
-        """Return the term history after a round was committed at `position`."""
+        """Return the term history after a round was committed at `position` (a term and a round)."""
         if self.term_starts and self.term_starts[-1][0] == position.term:
             return self
         return TermHistory((*self.term_starts, (position.term, position.round)))

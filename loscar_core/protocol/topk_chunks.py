@@ -24,7 +24,7 @@ from loscar_core.selection.selectors import Indices
 
 @dataclass(frozen=True, slots=True)
 class SparseChunk:
-    """The encoded contents of one message of a top-k bucket.
+    """The encoded contents of one message of a top-k bucket (a coordinate range of which only some values are sent).
 
     Attributes:
         offset: Number of values in the bucket's earlier chunks.
@@ -46,7 +46,7 @@ class SparseChunk:
 def encode_sparse_chunks(
     bucket: Bucket, indices: Indices, values: Floats, wire_dtype: WireDtype, message_bytes: int
 ) -> Iterator[SparseChunk]:
-    """Yield the encoded chunks of a top-k bucket in order.
+    """Yield the encoded messages for the top-k values within one range of coordinates, in order.
 
     Args:
         bucket: The bucket's range of coordinates.
@@ -74,7 +74,7 @@ def encode_sparse_chunks(
 
 
 class SparseBucket:
-    """Reassembles a top-k bucket from its chunks. It allocates memory only for values that have arrived.
+    """Reassembles the top-k values of one coordinate range from its messages, allocating memory only as they arrive.
 
     Args:
         bucket: The bucket's range of coordinates.

@@ -41,7 +41,7 @@ class TransferSizes:
     that uses other values (see `checksum_salt`). Each process may choose the remaining attributes for itself.
 
     Attributes:
-        max_bucket_size: Maximum number of selected coordinates in a bucket.
+        max_bucket_size: Maximum number of selected coordinates in a bucket (a range that is averaged as a unit).
         min_bucket_size: Minimum number of selected coordinates in a bucket, except in the last one. Smaller buckets
             cost the server more time than they save on the network.
         min_buffer_bucket_size: Size of the first bucket of buffers. Each later bucket is as large as all earlier ones
@@ -78,7 +78,7 @@ class TransferSizes:
 
     @property
     def checksum_salt(self) -> int:
-        """32-bit value that is XORed into the checksum of each contribution; 0 with the default protocol sizes."""
+        """A 32-bit hash of the sizes that peers must share, XORed into each update's checksum; 0 for the defaults."""
         return _protocol_sizes_crc(self) ^ _DEFAULT_SIZES_CRC
 
 

@@ -12,11 +12,11 @@ from loscar_core.errors import MalformedMessageError
 
 INCARNATION_ID_BYTES = 16
 SECRET_DERIVED_ID_PREFIX = b"\xf0OWN"
-"""Prefix of the incarnations that are derived from a secret. Only a worker with that secret may use them (R10)."""
+"""Prefix of the incarnations that are derived from a secret. Only a worker with that secret may use them."""
 
 
 def make_incarnation_id(secret: bytes, nonce: bytes) -> bytes:
-    """Return a new incarnation for a worker process.
+    """Return a new incarnation: the 16-byte ID of one process of a worker.
 
     Incarnations are public within a run, so only the secret proves ownership. The proof needs no stored state, and thus
     also works on a restarted server.
@@ -29,18 +29,18 @@ def make_incarnation_id(secret: bytes, nonce: bytes) -> bytes:
 
 
 def worker_id_of(incarnation: bytes) -> bytes:
-    """Return the worker ID, the prefix that all incarnations of one worker share."""
+    """Return the worker ID: the prefix of the process ID `incarnation` that all processes of one worker share."""
     return incarnation[:-4] if incarnation.startswith(SECRET_DERIVED_ID_PREFIX) else incarnation
 
 
 def is_id_derived_from_secret(secret: bytes, incarnation: bytes) -> bool:
-    """Return whether `incarnation` was derived from `secret`."""
+    """Return whether the process ID `incarnation` was derived from the worker's `secret`."""
     return incarnation.startswith(SECRET_DERIVED_ID_PREFIX) and incarnation == make_incarnation_id(
         secret, incarnation[-4:]
     )
 
 
 def verify_incarnation_secret(secret: bytes, incarnation: bytes) -> None:
-    """Raise MalformedMessageError if `incarnation` was derived from a secret other than `secret`."""
+    """Raise MalformedMessageError if the process ID `incarnation` was derived from a secret other than `secret`."""
     if incarnation.startswith(SECRET_DERIVED_ID_PREFIX) and not is_id_derived_from_secret(secret, incarnation):
         raise MalformedMessageError("the incarnation belongs to another worker")

@@ -77,7 +77,7 @@ def derive_key(seed: int, purpose: int, number: int) -> PermutationKey:
     Args:
         seed: Seed of the run.
         purpose: A selector's code, or the code for shuffling data. Different purposes get unrelated keys.
-        number: Distinguishes the permutations of one purpose, such as the round number; 0 for sweeps.
+        number: Distinguishes the permutations of one purpose, such as the round number; 0 if there is only one.
 
     Raises:
         ConfigError: If an argument is not in [0, 2^64).

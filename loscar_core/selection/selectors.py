@@ -39,7 +39,7 @@ class Selector:
         code: Number that identifies the strategy on the wire, in checksums and in permutation keys. The key for
             shuffling data uses 4, which is free because top-k selection needs no key.
         is_top_k: Whether each worker selects its own coordinates, so that indices must be sent.
-        is_cyclic: Whether every `sweep_length` consecutive rounds select each coordinate exactly once.
+        is_cyclic: Whether each cycle of ⌈num_parameters / count⌉ rounds selects each coordinate exactly once.
     """
 
     code: int
@@ -130,7 +130,7 @@ class AllSelector(Selector):
 
 
 class SelectionKind(Enum):
-    """The values of the `--selection` option. Each has its strategy as the attribute `selector`.
+    """A way to choose the coordinates that a round sends (`--selection`). Its `selector` implements it.
 
     Example:
         >>> from loscar.methods import SelectionKind
@@ -157,12 +157,12 @@ TOP_K_SELECTIONS: Final = tuple(kind for kind in SelectionKind if kind.selector.
 
 
 def indexer_size(indexer: Indexer) -> int:
-    """Return the number of coordinates in an indexer."""
+    """Return the number of coordinates in an index array or a slice."""
     return int(indexer.stop - indexer.start) if isinstance(indexer, slice) else indexer.size
 
 
 def as_indices(indexer: Indexer) -> Indices:
-    """Return the coordinates of an indexer as an int64 array."""
+    """Return the coordinates of an index array or a slice as an int64 array."""
     return np.arange(indexer.start, indexer.stop, dtype=np.int64) if isinstance(indexer, slice) else indexer
 
 
@@ -230,7 +230,7 @@ def selection_size(kind: SelectionKind, seed: int, round: int, num_parameters: i
 
 
 def selection_checksum(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> int:
-    """Return a 32-bit checksum of the inputs that determine a selection, including the algorithm's version.
+    """Return a 32-bit checksum of the inputs that determine a round's coordinates, including the algorithm's version.
 
     It is zlib's CRC-32 of the version and the selector's code as little-endian uint32, followed by `seed`, `round`,
     `num_parameters` and `count` as uint64.

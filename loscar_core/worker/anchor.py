@@ -33,7 +33,7 @@ CHECKSUM_BLOCK_SIZE = 1 << 20
 
 
 class AnchorStatus(Enum):
-    """Whether the anchor can be trusted to equal the global model."""
+    """Whether the anchor (this worker's copy of the global model) can be trusted to equal the server's copy."""
 
     RECEIVING = "receiving"
     """The worker's first snapshot of the run is being written into the anchor and is still incomplete."""
@@ -51,8 +51,8 @@ class Anchor(GlobalModelReplica):
 
     Attributes:
         status: Whether the anchor can be trusted to equal the global model.
-        roster: The incarnation in each slot, for reading the inclusion bitmaps of a round.
-        local_slots: Slots that this worker holds under any of its incarnations.
+        roster: ID of the worker process in each slot. Bit s of a round's bitmaps refers to the worker in slot s.
+        local_slots: Slots that this worker holds in this process or in an earlier one.
         previous_values: Coordinates of the last round, their values before it, and the buffers before it. None after a
             snapshot, and after a dense round, where they would be a second copy of the model.
     """
@@ -65,12 +65,12 @@ class Anchor(GlobalModelReplica):
 
     @classmethod
     def from_replica(cls, replica: GlobalModelReplica) -> Anchor:
-        """Create an anchor that shares the arrays and tables of `replica`."""
+        """Create the worker's copy of the global model, which shares the arrays and tables of `replica`."""
         return cls(**{spec.name: getattr(replica, spec.name) for spec in fields(GlobalModelReplica)})
 
     @property
     def reported_digest(self) -> int:
-        """The digest to send to a server. It is deliberately wrong if the worker needs a full snapshot."""
+        """The model checksum to send to a server. It is deliberately wrong if the worker needs the entire model."""
         if self.status in (AnchorStatus.RECEIVING, AnchorStatus.RESYNCING):
             return self.digest ^ 0xFFFFFFFF
         return self.digest
@@ -99,18 +99,21 @@ class Anchor(GlobalModelReplica):
             previous_crc = crc32(as_bytes(block), previous_crc)
         return checksum, crc32(as_bytes(buffers), previous_crc)
 
-    # --- Slots (R8) -----------------------------------------------------------------------------------------
+    # --- Slots ----------------------------------------------------------------------------------------------
 
     def set_roster(self, roster: Roster, incarnation: bytes) -> None:
-        """Replace the roster, and look up the slots of the worker that `incarnation` belongs to."""
+        """Store which process holds each slot (worker index), and look up the slots that belong to the same worker
+        as the process ID `incarnation`.
+        """
         self.roster = roster
         self.local_slots = roster.slots_by_worker.get(worker_id_of(incarnation), ())
 
     def mask_of_own_included_buckets(self, included: Sequence[bytes]) -> int:
-        """Return a bit mask of the buckets whose aggregate includes this worker's contribution.
+        """Return a bit mask of the buckets (separately averaged ranges of a round) that include this worker's
+        update.
 
         Args:
-            included: For each bucket of the round, a bitmap of the slots that its aggregate includes.
+            included: For each bucket, a bitmap of the workers whose updates were averaged.
         """
         mask = 0
         for slot in self.local_slots:
@@ -125,7 +128,7 @@ class Anchor(GlobalModelReplica):
     def apply_round(
         self, term: int, open_round: WorkerRound, commit: Commit, array_pool: ArrayPool
     ) -> tuple[Floats, Floats] | None:
-        """Apply all buckets of a committed round atomically (R1), after verifying the server's digest.
+        """Add a round's averaged update to this copy of the global model, if the result has the server's checksum.
 
         Args:
             term: Term of the server.
@@ -170,13 +173,15 @@ class Anchor(GlobalModelReplica):
         return before, after
 
     def begin_receiving_snapshot(self, vector: Floats) -> None:
-        """Replace the parameters by `vector`, into which the first snapshot is received, to avoid a second copy."""
+        """Replace the parameters by `vector`, into which the global model is being downloaded, to avoid a second
+        copy.
+        """
         self.vector = vector
         self.status = AnchorStatus.RECEIVING
         self._checksums = None
 
     def restore_initial_vector(self, vector: Floats) -> None:
-        """Undo `begin_receiving_snapshot` by making the worker's own model the anchor again."""
+        """Undo `begin_receiving_snapshot` by using `vector`, the worker's own parameters, as the global model again."""
         self.vector = vector
         self.status = AnchorStatus.IN_SYNC
 
@@ -185,7 +190,7 @@ class Anchor(GlobalModelReplica):
         self.vector = np.empty(0, np.float32)
 
     def apply_snapshot(self, snapshot: IncomingSnapshot) -> tuple[Floats, Floats]:
-        """Replace the anchor's state by a completely received snapshot.
+        """Replace this copy of the global model, or the part that changed, by the values downloaded from the server.
 
         Returns:
             The values at the snapshot's coordinates before and after, float32. Both are empty if no value changed.

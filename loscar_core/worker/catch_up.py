@@ -91,7 +91,7 @@ class IncomingSnapshot:
                 self.patch_indices = None
 
     def apply_round(self, term: int, open_round: WorkerRound, commit: Commit, roster: Sequence[bytes | None]) -> None:
-        """Add the aggregate of a round that was committed during the transfer to the values that have already arrived.
+        """Add the update of a round that was committed during the model download to the values received so far.
 
         The values that arrive later already include the round. The digest is not verified, since that needs all values.
         """
@@ -123,11 +123,11 @@ class IncomingSnapshot:
 
 
 class SnapshotReceiver:
-    """Receives snapshots from the server, and resumes a full snapshot after a broken stream.
+    """Receives snapshots of the global model from the server, and resumes a download after a broken stream.
 
     Args:
         sizes: Bucket and chunk sizes of the run.
-        array_pool: Allocator for snapshots that the memory policy keeps on disk.
+        array_pool: Allocator for snapshots of very large models, which are kept on disk.
 
     Attributes:
         incoming: The snapshot that is being received, or None.
@@ -140,18 +140,18 @@ class SnapshotReceiver:
         self._interrupted: IncomingSnapshot | None = None
 
     def interrupt(self) -> None:
-        """Abort the current transfer. The received values of a full snapshot are kept, so that it can be resumed."""
+        """Abort the model download. If it covers the entire model, keep the received values so that it can resume."""
         snapshot = self.incoming
         self.incoming = None
         if snapshot is not None and snapshot.indices is None and snapshot.filled and snapshot.patch_indices is None:
             self._interrupted = snapshot
 
     def finish(self) -> None:
-        """End the transfer new_buffers the last value has arrived."""
+        """End the transfer after the last value has arrived."""
         self.incoming = None
 
     def partial_snapshot(self, num_parameters: int) -> PartialSnapshot | None:
-        """Return how far the interrupted transfer got, for the next hello; None if there is no such transfer."""
+        """Return how far the interrupted model download got, to report it on reconnecting; None if there is none."""
         snapshot = self._interrupted
         if snapshot is None:
             return None
@@ -162,12 +162,12 @@ class SnapshotReceiver:
     def begin(
         self, catch_up: CatchUp, config: RunConfig, anchor: GlobalModelReplica, *, is_first: bool
     ) -> IncomingSnapshot:
-        """Start or resume the transfer that `catch_up` announces, and return the incoming snapshot.
+        """Start or resume the model download that `catch_up` announces, and return the incoming snapshot.
 
         Args:
             catch_up: The server's announcement.
             config: Configuration of the run.
-            anchor: The worker's current replica.
+            anchor: The worker's current copy of the global model.
             is_first: Whether the worker has no state of the run yet. The old values are then not kept for a merge.
 
         Raises:
@@ -199,7 +199,7 @@ class SnapshotReceiver:
     def _allocate(
         self, catch_up: CatchUp, missed: Indices | None, anchor: GlobalModelReplica, *, is_first: bool
     ) -> IncomingSnapshot:
-        """Allocate a new snapshot for the coordinates `missed`, or for the entire model if that is None."""
+        """Allocate memory to download the global model's coordinates `missed`, or all of them if that is None."""
         if missed is None and not catch_up.full:
             raise MalformedMessageError("a partial catch-up covers too many coordinates")
         size = anchor.vector.size if missed is None else missed.size
@@ -222,7 +222,7 @@ class SnapshotReceiver:
 
 
 def snapshot_chunks(replica: GlobalModelReplica, kind: SnapshotKind, chunk_size: int) -> Iterator[SnapshotChunk]:
-    """Yield a replica's parameters and buffers as messages of `chunk_size` values, which may share its memory."""
+    """Yield a model's parameters and buffers as messages of `chunk_size` values, which may share its memory."""
     total = replica.vector.size + replica.buffers.size
     for start in range(0, total, chunk_size):
         values = replica.snapshot_values(None, start, min(start + chunk_size, total))

@@ -23,11 +23,11 @@ class SavedWorker:
     """The protocol state of one worker in a checkpoint.
 
     Attributes:
-        state: State of the run, with the worker's anchor as its replica.
+        state: State of the run, with the worker's copy of the global model.
         name: Name of the worker.
         secret: The 16 bytes that prove ownership of the name.
-        slot: The worker's slot in the roster.
-        contribution_log: The worker's recent contributions and their outcomes.
+        slot: The worker's index in the run.
+        contribution_log: The worker's recent updates, and whether the global model includes them.
         term_start_s: Run time in seconds at which the worker saw the first round of the current term.
         bytes_up: Payload bytes sent so far.
         bytes_down: Payload bytes received so far.

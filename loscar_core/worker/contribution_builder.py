@@ -20,7 +20,7 @@ from loscar_core.worker.unsent_steps import UnsentSteps
 
 
 class ContributionBuilder:
-    """Builds the contributions of one worker.
+    """Encodes a worker's contributions: the differences between its local model and the global model.
 
     Args:
         layout: Layout of the model.
@@ -28,7 +28,7 @@ class ContributionBuilder:
         bytes_up: Payload bytes of the contributions that were built before, for a resumed worker.
 
     Attributes:
-        rounder: Rounds anchor values to the precision of the model's tensors.
+        rounder: Rounds values of the global model to the precision of the model's tensors.
         unsent_steps: Counts the optimizer steps that a contribution contains.
     """
 
@@ -53,10 +53,20 @@ class ContributionBuilder:
         overlap_steps: int,
         total_steps: int,
     ) -> ContributionRecord:
-        """Encode a snapshot for `open_round`. `WorkerStateMachine.make_contribution` describes the snapshot's arguments.
+        """Encode the difference between the local model and the global model as this worker's update for a round.
+
+        Args:
+            open_round: The round to contribute to.
+            anchor: The worker's copy of the global model.
+            values: The local model at the round's coordinates, or the difference as bfloat16; None to send zeros.
+            buffers: The local model's buffers, flat float32.
+            term: Term of the server.
+            local_steps: Optimizer steps from the previous merge until `values` was copied.
+            overlap_steps: Optimizer steps taken while the previous update was in flight.
+            total_steps: Number of optimizer steps that the worker has taken.
 
         Raises:
-            NonFiniteError: If the snapshot contains NaN or infinity.
+            NonFiniteError: If the local model contains NaN or infinity.
         """
         plan = open_round.plan
         try:
@@ -76,7 +86,9 @@ class ContributionBuilder:
         return record
 
     def on_contribution_included(self, record: ContributionRecord, open_round: WorkerRound) -> None:
-        """Count the steps of an included contribution as sent, unless it contained no parameter values."""
+        """Count the optimizer steps in an update that the server averaged as sent, unless it had no parameter
+        values.
+        """
         num_buckets = len(open_round.parameter_buckets)
         if any(message.values for message in record.messages if message.bucket < num_buckets):
             self.unsent_steps.on_included(open_round.plan.count, record.messages[0].total_steps)
@@ -84,7 +96,7 @@ class ContributionBuilder:
     def _progress(
         self, open_round: WorkerRound, anchor: Anchor, values: Floats | BFloat16Bits | None
     ) -> Floats | BFloat16Bits:
-        """Return the local model minus the anchor at the round's coordinates, reusing the memory of `values`."""
+        """Return the local model minus the global model at the round's coordinates, reusing the memory of `values`."""
         indexer = open_round.candidate_indexer
         if values is None:
             return np.broadcast_to(np.uint16(0), indexer_size(indexer))
@@ -95,7 +107,7 @@ class ContributionBuilder:
 
 
 def _buffer_changes(plan: RoundPlan, buffers: Floats, anchor_buffers: Floats) -> Floats | None:
-    """Return the result of `diff_buffers`, or None if the buffers are not sent in this round.
+    """Return the model's buffers with NaN for unchanged values, or None if no buffers are sent in this round.
 
     Large buffers skip regular rounds, so that on average they take no more bandwidth than the parameters.
     """

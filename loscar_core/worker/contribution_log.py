@@ -1,6 +1,6 @@
 """Tracks which of a worker's contributions the global model includes, so that each one counts exactly once.
 
-A worker's progress is its local model minus its anchor. The invariant, for each coordinate, is
+A worker's progress is its local model minus its copy of the global model. The invariant, for each coordinate, is
 
     progress = (sum of the worker's local steps) - (its contributions that the global model includes)
 
@@ -29,16 +29,16 @@ from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexe
 
 @dataclass(slots=True)
 class ContributionRecord:
-    """One contribution of this worker and what is known about its outcome.
+    """An update that this worker sent for a round, and what is known about whether the global model includes it.
 
     Attributes:
         plan: Plan of the round that it was made for.
         indexer: Its K coordinates, as int64 indices or a slice.
         cached_values: Its values as the server decodes them, K float32; None if only the messages are kept.
-        buckets: Buckets of the round, as ranges of positions in `indexer`.
+        buckets: The parts of the round that are averaged separately, as ranges of positions in `indexer`.
         messages: The encoded messages, kept for resending.
-        subtracted_mask: Bit mask of the buckets that have been subtracted from the worker's progress.
-        decided: Whether the round has closed in the anchor's history, with or without this contribution.
+        subtracted_mask: Bit mask of the buckets that have been subtracted from the worker's unsent local changes.
+        decided: Whether the round is known to be committed, with or without this contribution.
         terms: Terms of the servers that it was sent to. No other server can have included it.
         outcomes: Bit mask of the included buckets, for each term in which the round closed.
         sent_all_progress: In a top-k round, whether the other coordinates had no significant progress.
@@ -61,7 +61,7 @@ class ContributionRecord:
 
     @property
     def sort_key(self) -> tuple[int, int]:
-        """The contribution's place in the run's history, comparable with `InclusionEntry.sort_key`."""
+        """(round of the run, straggler's own round or 0), which orders updates like `InclusionEntry.sort_key`."""
         return (self.async_applied, self.plan.round) if self.plan.kind.is_async else (self.plan.round, 0)
 
     @property
@@ -88,7 +88,7 @@ class ContributionRecord:
         self.async_applied = round_
 
     def iter_decoded(self) -> Iterator[tuple[slice, Floats]]:
-        """Decode the messages, and yield the positions and the float32 values of each parameter bucket."""
+        """Decode the messages, and yield (slice of the round's values, float32 values) for each range of parameters."""
         dtype = self.plan.wire_dtype
         for bucket in self.buckets:
             if bucket.is_buffer:
@@ -103,11 +103,15 @@ class ContributionRecord:
             yield slice(bucket.start, bucket.stop), values
 
     def buckets_in_mask(self, mask: int) -> list[Bucket]:
-        """Return the parameter buckets whose bit is set in `mask`."""
+        """Return the buckets (separately averaged ranges) of parameters whose bit is set in `mask`."""
         return [bucket for bucket in self.buckets if not bucket.is_buffer and mask >> bucket.index & 1]
 
     def values_of_buckets(self, mask: int) -> Floats | None:
-        """Return the K values with 0 outside the buckets in `mask`, or None if `mask` selects no parameter bucket."""
+        """Return the sent values, with 0 outside the buckets (separately averaged ranges) whose bit is set in
+        `mask`.
+
+        Return None if `mask` selects no bucket of parameters.
+        """
         selected = self.buckets_in_mask(mask)
         if not selected:
             return None
@@ -122,12 +126,12 @@ class ContributionRecord:
 
 @dataclass(slots=True)
 class UnconfirmedSum:
-    """The sum of the pruned contributions to a new term, kept in case a recovery abandons the entire term.
+    """The sum of a worker's older updates in a new server term, kept to resend them if a recovery drops that term.
 
     Attributes:
         term_start_s: Run time in seconds at which this worker saw the first round of the term.
         first_round: Round of the first contribution in the sum.
-        values: The sum, one float32 per parameter. Empty if the memory policy keeps no sum; the progress is then lost
+        values: The sum, one float32 per parameter. Empty if the model is too large for it; the progress is then lost
             if the term is abandoned.
         count: Number of contributions in the sum.
     """
@@ -140,7 +144,7 @@ class UnconfirmedSum:
 
 @dataclass(slots=True)
 class ContributionLog:
-    """The contributions whose outcome may still change, and counters of all contributions by outcome.
+    """A worker's recent contributions (model updates), kept until it is final whether the global model has them.
 
     Attributes:
         records: The current contribution to each round, by round.
@@ -148,8 +152,8 @@ class ContributionLog:
             recovery may return to a state that includes them.
         sent: Number of contributions that were taken. It always equals `included + deferred + outstanding`.
         included: Number of contributions of which the global model includes at least one bucket.
-        deferred: Number of contributions that missed their round, so that a later round sends their progress.
-        unconfirmed_sums: Sums of pruned contributions, by term.
+        deferred: Number of contributions that missed their round, so that a later round sends their changes.
+        unconfirmed_sums: Sums of contributions whose records were removed, by term, in case a term is dropped.
     """
 
     records: dict[int, ContributionRecord] = field(default_factory=dict)
@@ -180,22 +184,22 @@ class ContributionLog:
         self.sent += 1
 
     def in_flight_record(self, round_: int) -> ContributionRecord | None:
-        """Return the contribution to `round_` if its outcome is still unknown, otherwise None."""
+        """Return the update sent for `round_` if it is still unknown whether the server averaged it, otherwise None."""
         record = self.records.get(round_)
         return record if record is not None and not record.decided else None
 
     def last_in_flight_round_after(self, round_: int) -> int | None:
-        """Return the last round after `round_` that has an undecided contribution, or None."""
+        """Return the last round after `round_` for which a sent update still awaits its result, or None."""
         return max(
             (record.plan.round for record in self.all_records() if not record.decided and record.plan.round > round_),
             default=None,
         )
 
     def on_round_opened(self, plan: RoundPlan) -> bool:
-        """Supersede an earlier contribution with the same round number if it is decided or was made for another plan.
+        """Set aside an earlier update with this round number if it has its result or was made for another `plan`.
 
         Returns:
-            Whether this deferred a contribution in flight, so that the worker must stop waiting for its aggregate.
+            Whether this gave up an update in flight, so that the worker must stop waiting for its result.
         """
         existing = self.records.get(plan.round)
         if existing is not None and (existing.plan != plan or existing.decided):  # Asynchronous rounds reuse numbers.
@@ -206,18 +210,19 @@ class ContributionLog:
         return bool(deferred) and plan.round not in self.records
 
     def mark_final_contributions_outdated(self) -> None:
-        """Record that the model has regained progress that the contributions to final rounds do not contain."""
+        """Mark the updates sent for the run's final rounds as lacking local changes that a recovery has restored."""
         for record in self.records.values():
             if record.plan.kind is RoundKind.FINAL:
                 record.outdated = True
 
     def supersede_if_outdated(self, round_: int, term: int) -> bool:
-        """Defer an outdated contribution to `round_`, unless the server of `term` may already have it.
+        """Give up the update for `round_` if it is marked outdated, unless the server of `term` may already have it.
 
-        No round follows a final round, so resending the old values (R6) would lose the regained progress.
+        An outdated update lacks local changes that a recovery has restored. No round follows a final round, so
+        resending the old values would lose those changes.
 
         Returns:
-            Whether the worker has to take a new contribution.
+            Whether the worker has to compute a new update.
         """
         record = self.in_flight_record(round_)
         if record is None or not record.outdated or term in record.terms:
@@ -227,15 +232,15 @@ class ContributionLog:
         return True
 
     def record_outcome(self, record: ContributionRecord, mask: int, term: int | None = None) -> tuple[int, int]:
-        """Record that the contribution's round has closed and includes the buckets in `mask`.
+        """Record which buckets (separately averaged ranges) of a sent update the global model includes.
 
         Args:
             record: The contribution.
             mask: Bit mask of the included buckets.
-            term: Term in which the round closed; None if the contribution was given up without a commit.
+            term: Term in which the round was committed; None if the contribution was given up without a commit.
 
         Returns:
-            Bit masks of the buckets to subtract from the progress now, and of the buckets to add back.
+            Bit masks of the buckets to subtract from the worker's unsent changes now, and of the buckets to add back.
         """
         if term is not None:
             record.outcomes[term] = mask
@@ -253,7 +258,7 @@ class ContributionLog:
         """Mark a contribution as in flight again, because the run was recovered from a state before its round.
 
         Returns:
-            Bit mask of the buckets to add back to the progress.
+            Bit mask of the update's buckets (ranges of values) that count as unsent again.
         """
         previous_mask = record.subtracted_mask
         if record.decided:
@@ -265,15 +270,15 @@ class ContributionLog:
     def reconcile(
         self, entry: InclusionEntry | None, round_: int, term_history: TermHistory
     ) -> list[tuple[ContributionRecord, int, int]]:
-        """Update the outcome of every record to match a snapshot of the global model.
+        """Update the records of which sent updates the global model includes, after downloading it from the server.
 
         Args:
-            entry: This worker's entry in the snapshot's inclusion table; None if the table may have evicted it.
-            round_: Last committed round of the snapshot.
-            term_history: Term history of the snapshot.
+            entry: This worker's last update that the downloaded model includes; None if that is unknown.
+            round_: Last committed round of the downloaded model.
+            term_history: Which term committed which of its rounds.
 
         Returns:
-            For each record whose outcome changed: the record, and bit masks of the buckets to subtract and to add back.
+            For each record that changed: the record, and bit masks of its value ranges to subtract and to add back.
         """
         corrections = []
         # A straggler's rounds are numbered separately, so its entry may be ahead of `round_`.
@@ -314,10 +319,10 @@ class ContributionLog:
         self.superseded = [record for record in self.superseded if id(record) not in record_ids]
 
     def prune_before(self, round_: int, *, term_unconfirmed: bool) -> list[ContributionRecord]:
-        """Remove and return the decided records of the rounds before `round_`.
+        """Remove and return the records of the updates for rounds before `round_` whose result is known.
 
         Args:
-            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable (R7).
+            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable.
             term_unconfirmed: Whether a recovery may still abandon the entire newest term. Records that were sent in
                 several terms are then kept, because the state before the newest term may include them.
         """
@@ -337,8 +342,8 @@ class ContributionLog:
         """Remove the records of durable rounds, but keep their sum while a recovery may still abandon the newest term.
 
         Args:
-            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable (R7).
-            term_history: Term history of the anchor.
+            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable.
+            term_history: Which term committed which rounds of the global model.
             term_start_s: Run time in seconds at which this worker saw the first round of the newest term.
             now_s: Current run time in seconds.
             sum_size: Number of parameters, or 0 to keep only the number of the removed records.
@@ -367,14 +372,16 @@ class ContributionLog:
             unconfirmed.count += 1
 
     def pop_sums_of_discarded_terms(self, entry: InclusionEntry | None, term_history: TermHistory) -> list[Floats]:
-        """Remove and return the sums of contributions that a new snapshot lacks, so that they can be added back.
+        """Remove and return the sums of sent updates that a downloaded global model lacks, so that they can be
+        resent.
 
-        A sum is missing if its term is not in the snapshot's history, or if the worker's last included contribution
-        precedes it. The second check is needed because two servers may have used the same term number.
+        There is one sum per term. It is missing if its term is not in the model's history, or if the worker's last
+        included update precedes it. The second check is needed because two servers may have used the same term
+        number.
 
         Args:
-            entry: This worker's entry in the snapshot's inclusion table; None if the table may have evicted it.
-            term_history: Term history of the snapshot.
+            entry: This worker's last update that the downloaded model includes; None if that is unknown.
+            term_history: Which term committed which rounds of the downloaded model.
 
         Returns:
             The removed sums, each with one float32 per parameter.

@@ -40,7 +40,7 @@ def _to_float32(values: Floats | BFloat16Bits) -> Floats:
 
 
 class WorkerRound:
-    """A round with a shared selection, in which all workers send the same coordinates.
+    """Encodes a worker's update and collects the average, for a round in which all workers send the same coordinates.
 
     Args:
         plan: Plan of the round.
@@ -51,12 +51,12 @@ class WorkerRound:
         array_pool: Allocator for the aggregate; a new one if None.
 
     Attributes:
-        announcement: The latest effect that requested a snapshot for this round, or None.
-        candidate_indexer: Coordinates that the snapshot must contain.
+        announcement: The latest request to copy the local model for this round, or None.
+        candidate_indexer: Coordinates that this copy must contain.
         checksum: Checksum of the selection, with which the server verifies that it has derived the same one.
-        buckets: All buckets of the round, parameters first and buffers last.
+        buckets: The ranges of values that are averaged separately, parameters first and buffers last.
         parameter_buckets: The buckets that hold parameters.
-        included: For each bucket, a bitmap of the slots that its aggregate includes.
+        included: For each bucket, a bitmap of the workers that its aggregate includes.
         filled: For each bucket, the number of aggregate values that have arrived. For the parameters of a top-k round,
             it stays 0 until the bucket is complete.
     """
@@ -85,11 +85,15 @@ class WorkerRound:
 
     @cached_property
     def delta(self) -> Floats:
-        """The aggregate at the coordinates `indexer`, float32; allocated on first use and valid once `is_complete`."""
+        """The round's averaged update at the coordinates `indexer`, float32; valid once `is_complete`."""
         return self._array_pool.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
 
     def request_model_snapshot(self, *, contributed: bool, pause_s: float) -> RoundOpened:
-        """Return a new effect that requests a snapshot, and invalidate the earlier announcements."""
+        """Return a request that the training thread copy its model for this round. Earlier requests become invalid.
+
+        `contributed` is whether the worker has already sent its update, and `pause_s` the time to wait before
+        copying.
+        """
         self.announcement = RoundOpened(self.plan, self.candidate_indexer, contributed, pause_s)
         return self.announcement
 
@@ -110,11 +114,11 @@ class WorkerRound:
         """Encode this worker's contribution and return its record.
 
         Args:
-            delta: The local model minus the anchor at `candidate_indexer`. A float32 array may be kept and overwritten.
+            delta: Local minus global model at `candidate_indexer`. A float32 array may be kept and overwritten.
             buffers: Changed buffer values from `diff_buffers`, or None to send none.
             term: Term of the server.
-            local_steps: Steps from the previous merge to the snapshot (N).
-            overlap_steps: Steps from the previous snapshot to the previous merge (Q).
+            local_steps: Steps from the previous merge until the local model was copied (N).
+            overlap_steps: Steps taken while the previous contribution was in flight (Q).
             total_steps: Number of optimizer steps that the worker has taken.
             update_steps: Number of optimizer steps whose progress `delta` contains.
             message_bytes: Approximate size of one message in bytes.
@@ -147,7 +151,7 @@ class WorkerRound:
         return record
 
     def _encode(self, delta: Floats | BFloat16Bits, template: Contribution, message_bytes: int) -> ContributionRecord:
-        """Encode the parameter buckets of a contribution. `template` provides the fields that all messages share."""
+        """Encode the parameter changes `delta` as messages of about `message_bytes`, with the header of `template`."""
         dtype = self.plan.wire_dtype
         messages: list[Contribution] = []
         cache_values = self._caches_values and delta.dtype == np.float32
@@ -203,7 +207,9 @@ class WorkerRound:
         return ContributionRecord(self.plan, self.indexer, self.delta, self._buckets_for(self.indexer), tuple(messages))
 
     def _try_fill_zeros(self, message: Contribution | AggregateChunk) -> bool:
-        """Fill the bucket of an empty message with zeros. Return False if this bucket must not be empty."""
+        """Fill the range of values that an empty message stands for with zeros. Return False if it must not be
+        empty.
+        """
         if self.plan.is_top_k or not 0 <= message.bucket < len(self.buckets):
             return False
         bucket = self.buckets[message.bucket]
@@ -214,7 +220,9 @@ class WorkerRound:
         return True
 
     def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
-        """Return the round's buckets as ranges of positions in a contribution with the coordinates `indexer`."""
+        """Return the round's buckets (separately averaged ranges) as offsets into an update at coordinates
+        `indexer`.
+        """
         return self.buckets
 
     # --- Aggregate ------------------------------------------------------------------------------------------
@@ -231,7 +239,7 @@ class WorkerRound:
 
     @property
     def min_contributors(self) -> int:
-        """Smallest number of workers that the aggregate of any bucket includes."""
+        """Smallest number of workers whose updates were averaged in any part of this round."""
         return min(int.from_bytes(bitmap, "little").bit_count() for bitmap in self.included)
 
     def add_chunk(self, chunk: AggregateChunk) -> None:
@@ -252,9 +260,10 @@ class WorkerRound:
             self._add_parameter_chunk(bucket, chunk)
 
     def try_skip_chunk(self, chunk: AggregateChunk) -> bool:
-        """Mark a bucket as skipped if `chunk` is an empty placeholder, and return whether it is one.
+        """If `chunk` is an empty placeholder, mark its range of the round's values as skipped and return True.
 
-        During a catch-up, the server omits the aggregate for coordinates that the rest of the snapshot will deliver.
+        While a worker downloads the global model, the server omits a round's update for the coordinates that the
+        rest of the download will deliver.
         """
         if chunk.values or not self._try_fill_zeros(chunk):
             return False
@@ -263,7 +272,7 @@ class WorkerRound:
         return True
 
     def has_skipped_chunk_before(self, num_received: int) -> bool:
-        """Return whether a skipped bucket contains a coordinate below `num_received`."""
+        """Return whether the server omitted this round's update for any of the first `num_received` coordinates."""
         if not self._skipped_starts:
             return False
         received_positions: int = selection_offsets_within(self.candidate_indexer, 0, num_received).stop
@@ -273,7 +282,7 @@ class WorkerRound:
         self._add_dense_chunk(bucket, chunk)
 
     def _add_dense_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
-        """Store a chunk without indices, whose coordinates follow from the plan."""
+        """Store a chunk of the averaged update that has no indices, because both sides can derive its coordinates."""
         if chunk.indices:
             raise MalformedMessageError(
                 f"the aggregate for bucket {bucket.index} has indices, although the plan defines them"
@@ -316,7 +325,7 @@ class WorkerRound:
 
         Args:
             record: This worker's contribution to the round.
-            mask: Bit mask of the buckets that include the contribution.
+            mask: Bit mask of the buckets (separately averaged ranges) that include the contribution.
 
         Returns:
             Float32 values at `indexer`, with 0 in the other buckets. None if `mask` selects no parameter bucket.
@@ -411,7 +420,10 @@ class TopKWorkerRound(WorkerRound):
             self.filled[bucket.index] = bucket.size
 
     def included_values(self, record: ContributionRecord, mask: int) -> Floats | None:
-        """Return this worker's included values at `indexer`, with 0 where only other workers contributed; or None.
+        """Return this worker's values that the server averaged, at the union of all workers' coordinates.
+
+        `mask` selects the buckets (separately averaged ranges) of `record` that were averaged. All other values are
+        0. The result is None if it selects no parameters.
 
         Raises:
             MalformedMessageError: If a bucket in `mask` lacks coordinates that this worker sent.

@@ -33,7 +33,7 @@ class InitializeModel:
     """Load the global model into the local model before training, and before the engine receives another message.
 
     Attributes:
-        vector: All parameters, float32; this is the anchor's array, not a copy. None if the model already has them.
+        vector: All parameters, float32; this is shared with the state machine. None if the model already has them.
         buffers: Values of the model's buffers, float32.
     """
 
@@ -43,10 +43,10 @@ class InitializeModel:
 
 @dataclass(frozen=True, slots=True)
 class RoundOpened:
-    """A round is open, and the worker may take a snapshot for it unless it has already contributed.
+    """A round is open, and the worker may copy its local model (a snapshot) to send an update, unless it already has.
 
     Attributes:
-        plan: Plan of the round.
+        plan: The round's number, purpose, coordinate selection and wire dtype.
         indexer: Coordinates to snapshot, as K ascending int64 indices or a slice. All coordinates in a top-k round.
         contributed: Whether this worker has already contributed to the round.
         pause_s: Seconds from the opening of the round to the snapshot, if neither N nor Q is fixed.
@@ -59,12 +59,12 @@ class RoundOpened:
 
     @property
     def indices(self) -> Indices:
-        """Coordinates to snapshot as K ascending int64 indices; a new array if `indexer` is a slice."""
+        """Coordinates of the local model to copy, as ascending int64 indices; a new array if `indexer` is a slice."""
         return as_indices(self.indexer)
 
     @property
     def size(self) -> int:
-        """Number of coordinates to snapshot."""
+        """Number of coordinates of the local model to copy for this round."""
         return indexer_size(self.indexer)
 
 
@@ -75,15 +75,15 @@ class AggregateUpdate:
     Attributes:
         plan: Plan of the round.
         indices: Coordinates of the round, as K ascending int64 indices or a slice; None for all coordinates.
-        anchor: Anchor values at `indices` before the round, K float32, read-only. They are not rounded to the model's
+        anchor: Global model at `indices` before the round, K float32, read-only. They are not rounded to the model's
             precision, so that the merge can round them block by block without a second copy.
-        new_anchor: Anchor values at `indices` after the round, K float32, rounded to the model's precision.
+        new_anchor: Global model at `indices` after the round, K float32, rounded to the model's precision.
         sent: This worker's contribution as far as the aggregate includes it, K float32, read-only; None if the
             aggregate includes none of it.
         buffers: New values of the model's buffers, float32; None if the round did not change them.
         contributed: Whether this worker contributed to the round, even if the aggregate does not include it.
-        fully_included: Whether the aggregate includes all buckets of this worker's contribution.
-        covered_indexer: In a top-k round with `fully_included`, the coordinates whose progress the worker has sent.
+        fully_included: Whether the aggregate includes all of this worker's contribution.
+        covered_indexer: In a top-k round with `fully_included`, the coordinates whose local changes were sent.
         record: Set if the contribution is fully included and its values were not cached. `sent` is then empty, and the
             merge decodes the values from this record.
     """
@@ -102,15 +102,15 @@ class AggregateUpdate:
 
 @dataclass(frozen=True, slots=True)
 class CatchUpUpdate:
-    """Move the local model by the same difference by which a catch-up has moved the anchor.
+    """Move the local model by the same difference by which the global model moved while the worker missed rounds.
 
     The values may cover the entire model. Rounding them to the model's precision is left to the merge, because it would
     block the I/O thread for too long.
 
     Attributes:
         indices: Coordinates that changed, as K ascending int64 indices or a slice; None for all coordinates.
-        anchor: Anchor values at `indices` before the catch-up, K float32.
-        new_anchor: Anchor values at `indices` after the catch-up, K float32.
+        anchor: Global model at `indices` before the catch-up, K float32.
+        new_anchor: Global model at `indices` after the catch-up, K float32.
         buffers: New values of the model's buffers, float32, or None.
         long_absence: Whether the worker missed more rounds than it takes to send every coordinate once.
     """
@@ -124,7 +124,7 @@ class CatchUpUpdate:
 
 @dataclass(frozen=True, slots=True)
 class CorrectionUpdate:
-    """Correct the local model because a new global model includes other contributions than the worker assumed (R2, R3).
+    """Correct the local model because a new global model includes other contributions than the worker assumed.
 
     Attributes:
         indices: Coordinates to correct, as K ascending int64 indices or a slice; None for all coordinates.
@@ -137,18 +137,18 @@ class CorrectionUpdate:
 
 @dataclass(frozen=True, slots=True)
 class ContributionsResolved:
-    """The contributions up to `round` are resolved without an aggregate to merge, so another snapshot may be taken."""
+    """The worker's updates up to `round` have no average to merge, so it may stop waiting and send another update."""
 
     round: int
 
 
 @dataclass(frozen=True, slots=True)
 class ResetUpdate:
-    """Overwrite the local model with the anchor, because the global model may already include its unsent progress.
+    """Overwrite the local model with the global model, which may already include changes that count as unsent.
 
     Attributes:
         indices: Coordinates to overwrite, as K ascending int64 indices or a slice; None for all coordinates.
-        anchor: Anchor values at `indices`, K float32.
+        anchor: Global model at `indices`, K float32.
         buffers: After a rollback of the run, the values that replace the model's buffers, float32; otherwise None.
     """
 
@@ -163,7 +163,7 @@ ModelUpdate = AggregateUpdate | CatchUpUpdate | CorrectionUpdate | Contributions
 
 @dataclass(frozen=True, slots=True)
 class InitialModelRequested:
-    """The server wants this worker's model as the initial model, but a catch-up has overwritten the engine's copy.
+    """The server wants this worker's model as the initial model, but a download has overwritten the stored copy.
 
     The caller must read the model again and send the result of `WorkerStateMachine.initial_model_chunks`.
     """

@@ -10,7 +10,7 @@ from loscar_core.protocol.model_layout import Layout, tensor_offsets
 from loscar_core.selection.selectors import Indexer
 
 ROUNDING_BLOCK_SIZE = 1 << 17
-"""Number of values that are rounded offset a time, which bounds the temporary memory."""
+"""Number of values that are rounded at a time, which bounds the temporary memory."""
 
 
 class LowPrecisionRounder:
@@ -52,7 +52,10 @@ class LowPrecisionRounder:
         return values
 
     def subtract_rounded(self, indexer: Indexer, anchor: Floats, values: Floats) -> Floats:
-        """Subtract the rounded `anchor` from `values` in place and return `values`. Both are float32, at `indexer`."""
+        """Subtract `anchor` (the global model), rounded to the model's precision, from `values` in place.
+
+        Both are float32 values at the coordinates `indexer`. Returns `values`.
+        """
         if not self._ranges:
             return np.subtract(values, anchor, out=values)
         for offset in range(0, values.size, ROUNDING_BLOCK_SIZE):

@@ -12,12 +12,12 @@ from loscar_core.protocol.worker_identity import make_incarnation_id
 
 @dataclass(frozen=True, slots=True)
 class KnownServers:
-    """What the worker reports about the servers that it knows, so that a minority cannot split the run (R9).
+    """What the worker reports about the servers that it knows, so that a minority cannot split the run.
 
     Attributes:
         has_other_servers: Whether the worker knows several addresses, so that the run may be on another server.
         is_fallback_address: Whether the current server is not at the first of these addresses.
-        probed_position: Position of the run on the other servers, if the worker probed them; otherwise None.
+        probed_position: Term and round of the run on the other servers, if the worker probed them; otherwise None.
     """
 
     has_other_servers: bool = False
@@ -27,12 +27,12 @@ class KnownServers:
 
 @dataclass(slots=True)
 class Membership:
-    """The identity of a worker, its slot in the roster, and whether rounds may wait for it.
+    """The identity of a worker, its slot (its index in the run), and whether rounds may wait for it.
 
     Attributes:
         name: Name of the worker.
         incarnation: ID of this process, 16 bytes.
-        secret: 16 random bytes that prove ownership of the incarnation and the name (R10); may be empty.
+        secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
         shard: The shard of the model that this engine synchronizes.
         requested_slot: Slot to request in the first hello, or None for any.
         slot: Slot that the server assigned; -1 before the first welcome.
@@ -52,14 +52,14 @@ class Membership:
 
     @property
     def preferred_slot(self) -> int | None:
-        """The slot to request in the next hello: the last assigned slot, or else the requested one."""
+        """The worker index to request on connecting: the last assigned one, or else the one that the user requested."""
         return self.slot if self.slot >= 0 else self.requested_slot
 
     def assign_slot(self, slot: int) -> None:
         self.slot = slot
 
     def resume(self, name: str, secret: bytes, slot: int) -> None:
-        """Take over the identity from a checkpoint, with a new incarnation of the same worker."""
+        """Take over a worker's name, secret and index from its checkpoint, and derive a new process ID for it."""
         self.name = name
         self.secret = secret
         self.slot = slot
@@ -71,19 +71,21 @@ class Membership:
         self.predecessor_may_be_active = False
 
     def delay_ready_message(self) -> None:
-        """Hold back Ready messages until `release_ready_message` is called."""
+        """Hold back the Ready message, after which rounds wait for this worker, until `release_ready_message`."""
         self._withholds_ready = True
 
     def ready_messages(self, position: Position) -> list[WorkerMessage]:
-        """Return a Ready message for `position`, or defer it if readiness is withheld."""
+        """Return the message that the worker can join rounds from `position` (term and round), unless it is held
+        back.
+        """
         self._has_pending_ready = self._withholds_ready
         return [] if self._withholds_ready else [Ready(position)]
 
     def release_ready_message(self, position: Position) -> list[WorkerMessage]:
-        """Stop withholding readiness, and return the deferred Ready message if there is one."""
+        """Stop holding back the message that the worker can join rounds, and return it if one is pending."""
         self._withholds_ready = False
         return self.ready_messages(position) if self._has_pending_ready else []
 
     def on_disconnect(self) -> None:
-        """Drop a deferred Ready message, because the next stream begins with a catch-up."""
+        """Drop a held-back Ready message, because the worker must first catch up again after it reconnects."""
         self._has_pending_ready = False

@@ -1,7 +1,7 @@
 """Reconciles the local model with a snapshot of the global model, so that each contribution counts exactly once.
 
-The snapshot's inclusion table shows which of this worker's contributions the global model includes (R2). Newly included
-contributions are subtracted from the local progress, and contributions that a recovery dropped are added back (R3). If
+The snapshot's inclusion table shows which of this worker's contributions the global model includes. Newly included
+contributions are subtracted from the local progress, and contributions that a recovery dropped are added back. If
 the table cannot decide a case, the worker discards its progress rather than count it twice.
 
 A straggler's update first goes into the server's error-feedback residual, and reaches the global model with the next
@@ -27,8 +27,8 @@ class PreviousProcessState:
     """What a resumed worker knew at its checkpoint, for detecting whether its previous process contributed afterwards.
 
     Attributes:
-        last_common_round: Last round that the checkpoint and the new snapshot have in common.
-        last_included: The worker's entry in the checkpoint's inclusion table, and the term that closed that round.
+        last_common_round: Last round that the checkpoint and the downloaded global model have in common.
+        last_included: The worker's last update in the checkpoint's global model, and the term of that round.
     """
 
     last_common_round: int
@@ -36,7 +36,10 @@ class PreviousProcessState:
 
 
 def last_included_contribution(anchor: Anchor, incarnation: bytes) -> tuple[InclusionEntry, int]:
-    """Return the inclusion entry of a worker's last included contribution, and the term that closed its round."""
+    """Return a worker's last update that the global model `anchor` includes, and the term that committed it.
+
+    `incarnation` is the ID of any process of that worker.
+    """
     entry = anchor.inclusion.latest_for_worker(incarnation)
     return entry, anchor.term_history.term_of(entry.round)
 
@@ -50,18 +53,18 @@ def reconcile(
     residual_lost_round: int,
     predecessor: PreviousProcessState | None,
 ) -> list[ModelUpdate]:
-    """Update the contribution log after a snapshot has replaced the anchor, and return corrections for the local model.
+    """Return corrections for the local model after a download of the global model, so that each update counts once.
 
     Args:
-        contribution_log: This worker's contributions; changed in place.
-        anchor: The anchor, with the snapshot already applied.
-        incarnation: Incarnation of this worker.
+        contribution_log: This worker's sent updates; changed in place.
+        anchor: The worker's copy of the global model, with the download already applied.
+        incarnation: ID of this worker process.
         seed: Seed of the run, which determines the coordinates of past rounds.
         residual_lost_round: Round after which a recovery last lost the server's error-feedback residual.
         predecessor: Set if this worker was resumed and its previous process may have contributed since the checkpoint.
 
     Returns:
-        Updates to apply in addition to the change of the anchor itself.
+        Updates to apply in addition to the change of the global model itself.
     """
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
     entry = anchor.inclusion.latest_for_worker(incarnation)
@@ -92,10 +95,10 @@ def reconcile(
 
 
 def _is_inclusion_unknown(record: ContributionRecord, anchor: Anchor, incarnation: bytes) -> bool:
-    """Return whether it is impossible to decide if the anchor includes a contribution.
+    """Return whether it is impossible to decide if the global model `anchor` includes a sent update.
 
-    This happens if the server that closed the round never reported the outcome, and the inclusion table may have
-    evicted this worker since.
+    This happens if the server never reported the round's result, and the bounded table of each worker's last
+    included update may have evicted this process (`incarnation`) since.
     """
     round_ = record.sort_key[0]
     if round_ == 0:
@@ -109,9 +112,9 @@ def _is_inclusion_unknown(record: ContributionRecord, anchor: Anchor, incarnatio
 def _predecessor_contributed(
     contribution_log: ContributionLog, anchor: Anchor, incarnation: bytes, predecessor: PreviousProcessState
 ) -> bool:
-    """Return whether the anchor may include contributions that the previous process made after the checkpoint.
+    """Return whether the global model may include updates that this worker's old process sent after the checkpoint.
 
-    The restored log lacks such contributions, so it is unknown how much of the restored progress they contained.
+    The restored log lacks such updates, so it is unknown how much of the restored local training they contained.
     """
     last, term = last_included_contribution(anchor, incarnation)
     if (last, term) == predecessor.last_included:
@@ -125,7 +128,11 @@ def _predecessor_contributed(
 def _restore_lost_residual(
     contribution_log: ContributionLog, anchor: Anchor, seed: int, residual_lost_round: int
 ) -> list[ModelUpdate]:
-    """Drop the records of asynchronous updates whose residual was lost, and return updates that restore them."""
+    """Return corrections that give a straggler back the updates that a crashed server had not applied completely.
+
+    The server held them in its error-feedback residual, which was lost after `residual_lost_round`. Their records
+    are dropped.
+    """
     affected = [
         record
         for record in contribution_log.all_records()
@@ -162,7 +169,10 @@ def _uncovered_values(record: ContributionRecord, anchor: Anchor, seed: int, res
 def discard_local_progress(
     contribution_log: ContributionLog, anchor: Anchor, buffers: Floats | None = None
 ) -> list[ModelUpdate]:
-    """Clear the contribution log, and return updates that reset the model to the anchor and to `buffers`, if given."""
+    """Forget all sent updates, and return instructions that reset the local model to the global model `anchor`.
+
+    The model's buffers are reset to `buffers`, if given.
+    """
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
     for record in in_flight:
         contribution_log.record_outcome(record, 0)

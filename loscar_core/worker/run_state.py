@@ -20,7 +20,7 @@ class JoinedRun:
         accepts_any_run: Whether the worker may switch to another run as long as it has committed no round.
         welcome: The last accepted welcome message, or None.
         config: Configuration of the run, or None before the first welcome.
-        initialized: Whether the anchor holds a state of the run, rather than the worker's own initial model.
+        initialized: Whether the worker has the run's global model, rather than only its own initial model.
         stop_request: The pending request to end the run, or None.
     """
 
@@ -60,7 +60,9 @@ class JoinedRun:
         self.initialized = True
 
     def detect_restart(self, welcome: Welcome) -> None:
-        """Set `was_restarted` according to a welcome, and drop a stop request for an abandoned generation."""
+        """Set `was_restarted` if the server's welcome shows a rollback or extension, and drop any older stop
+        request.
+        """
         self._next_config = None
         if self.config is None or not self.initialized or welcome.recovering:
             return
@@ -69,7 +71,7 @@ class JoinedRun:
             self.stop_request = None
 
     def accept_restart(self) -> RunConfig:
-        """Switch to the configuration of the new generation, whose snapshot has arrived, and return it."""
+        """Switch to the configuration of the rolled-back or extended run, whose model has arrived, and return it."""
         self.config = self._next_config
         self._next_config = None
         return self.require_config()
@@ -86,7 +88,8 @@ class JoinedRun:
     def trusts_config_of(self, welcome: Welcome) -> bool:
         """Return whether the configuration and the run time in `welcome` replace the worker's own.
 
-        A recovering server gets both from the workers, and a new generation applies only together with its snapshot.
+        They do not if the server is still recovering both from the workers, or if the run was rolled back or
+        extended and its model has not arrived yet.
         """
         return not (welcome.recovering and self.initialized) and not self.was_restarted
 
@@ -135,7 +138,7 @@ class RunProgress:
         self.global_steps = 0
 
     def check_term(self, welcome: Welcome) -> None:
-        """Raise RoundMismatchError if the server is stale, because this worker has seen a later term (R4)."""
+        """Raise RoundMismatchError if the server is stale, because this worker has seen a later term."""
         if welcome.term < self.term and not welcome.recovering:
             raise RoundMismatchError(f"the server is in term {welcome.term}; this worker has been in {self.term}")
 

@@ -95,29 +95,30 @@ from loscar_core.worker.run_state import JoinedRun, RunProgress
 
 
 class WorkerStateMachine:
-    """The protocol state of one worker for one shard of a run.
+    """A state machine without I/O that turns the server's messages into a worker's replies and model updates.
 
-    Only the engine's methods change its state. Other modules may read its attributes and properties.
+    There is one for each shard (server) of a run. Other modules may read its attributes, but only its methods change
+    them.
 
     Args:
         name: Name of the worker.
         incarnation: ID of this process, 16 bytes: random, or from `make_incarnation_id`.
         layout: Layout of the model.
-        vector: The model's parameters, flat float32. The array becomes the anchor and is changed in place.
+        vector: The model's parameters, flat float32. The array becomes `anchor` and is changed in place.
         buffers: The model's buffers, flat float32.
         run_id: ID of the run to join, 16 bytes; empty to join any run.
-        slot: Slot to request, or None for any.
+        slot: Worker index to request, or None for any.
         shard: The shard that the server must serve.
-        secret: 16 random bytes that prove ownership of the incarnation and the name (R10); may be empty.
+        secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
         finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
-        sizes: Bucket and chunk sizes, which must equal the server's.
+        sizes: Sizes of the pieces in which a round is sent, which must equal the server's.
         array_pool: Allocator for large arrays; a new one if None.
 
     Attributes:
-        anchor: The worker's replica of the global model.
-        contribution_log: The worker's recent contributions and their outcomes.
-        snapshot_receiver: Receives the snapshot during a catch-up.
-        plan: Plan of the open round; None while the worker is disconnected or no round is open.
+        anchor: The worker's copy of the global model.
+        contribution_log: The worker's recent updates, and whether the global model includes them.
+        snapshot_receiver: Downloads the global model after the worker has missed rounds.
+        plan: Description of the open round; None while the worker is disconnected or no round is open.
         open_round: State of the open round; None if `plan` is None or announces the end of the run.
         bytes_down: Payload bytes of all aggregates that were received.
     """
@@ -233,17 +234,17 @@ class WorkerStateMachine:
 
     @property
     def memory_policy(self) -> MemoryPolicy:
-        """The memory policy for this worker's model."""
+        """The trade-offs between memory use and speed or precision that apply to a model of this size."""
         return MemoryPolicy.for_model(self.layout.num_parameters, self.sizes)
 
     @property
     def last_round(self) -> int:
-        """Last known round of the run. For a straggler, it differs from the anchor's round."""
+        """Last known round of the run. A straggler numbers its own asynchronous rounds separately from it."""
         return self._progress.global_round or self.anchor.position.round
 
     @property
     def has_never_contributed(self) -> bool:
-        """Whether the anchor includes no contribution of this process."""
+        """Whether the global model includes no update from this process."""
         return self.anchor.inclusion.entry_for(self.incarnation).round == 0
 
     @property
@@ -254,7 +255,7 @@ class WorkerStateMachine:
 
     @property
     def download_progress(self) -> float:
-        """Received fraction of the incoming snapshot, or else of the open round's aggregate. Any thread may read it."""
+        """Received fraction of the model download, or else of the open round's average. Any thread may read it."""
         snapshot = self.snapshot_receiver.incoming
         if snapshot is not None:
             return snapshot.filled / max(1, snapshot.values.size)
@@ -275,13 +276,13 @@ class WorkerStateMachine:
 
     @property
     def _awaits_resync(self) -> bool:
-        """Whether the anchor has diverged and the snapshot that replaces it has not been announced yet."""
+        """Whether this worker's copy of the global model has diverged, and the server has not begun to resend it."""
         return self.anchor.status is AnchorStatus.RESYNCING and self.snapshot_receiver.incoming is None
 
     # --- Setup and teardown ---------------------------------------------------------------------------------
 
     def restrict_to_run(self, run_id: bytes, slot: int) -> None:
-        """Join only the run `run_id` and request `slot`, so that this shard matches what shard 0 was assigned."""
+        """Join only the run `run_id` and request the worker index `slot`, both as assigned by the server of shard 0."""
         self._run.restrict_to(run_id)
         self._membership.assign_slot(slot)
 
@@ -290,7 +291,7 @@ class WorkerStateMachine:
         self.layout = layout
 
     def set_anchor(self, anchor: Anchor) -> None:
-        """Replace the initial anchor before the first hello, so that load tests can share one model among workers."""
+        """Replace this worker's copy of the global model before it connects, so that load tests can share one copy."""
         self.anchor = anchor
 
     def restore(
@@ -319,7 +320,7 @@ class WorkerStateMachine:
         self._membership.delay_ready_message()
 
     def send_ready_message(self) -> list[WorkerMessage]:
-        """Undo `withhold_ready`, and return the Ready message if the worker has caught up in the meantime."""
+        """Undo `delay_ready_message`, and return the message that the worker can join rounds if it has caught up."""
         return self._membership.release_ready_message(self.anchor.position)
 
     def start_counting_steps(self, total_steps: int) -> None:
@@ -327,17 +328,19 @@ class WorkerStateMachine:
         self._builder.unsent_steps.restart(total_steps)
 
     def release_anchor(self) -> None:
-        """Free the anchor's parameters after the run has ended. The engine cannot process messages afterwards."""
+        """Free the worker's copy of the global model after the run has ended. No message can be processed
+        afterwards.
+        """
         self.anchor.free_parameters()
 
     # --- Connection -----------------------------------------------------------------------------------------
 
     def set_addresses(self, *, has_other_servers: bool, is_fallback_address: bool) -> None:
-        """Set whether the next hello reports that other addresses are known, and that this one is not the first."""
+        """Set what the worker reports on connecting: whether it knows other servers, and whether this is a fallback."""
         self._route = KnownServers(has_other_servers, is_fallback_address, self._route.probed_position)
 
     def set_position_of_other_servers(self, position: Position | None) -> None:
-        """Set the run's position on the other servers for the next hello; None if they were not probed.
+        """Set the run's term and round on the other servers, to report on connecting; None if they were not probed.
 
         A worker that `has_never_contributed` must probe them before each stream.
         """
@@ -380,7 +383,7 @@ class WorkerStateMachine:
         )
 
     def on_disconnect(self) -> None:
-        """Discard the state of a broken stream. A contribution in flight is kept, to be sent again (R6)."""
+        """Discard the state of a broken stream. A contribution in flight is kept, to be sent again."""
         self.plan = self.open_round = None
         self._membership.on_disconnect()
         self.snapshot_receiver.interrupt()
@@ -393,7 +396,7 @@ class WorkerStateMachine:
         """Request the end of the run, and return the messages to send now.
 
         The request is repeated in every further round, because the server may be unreachable or may crash before it
-        has ended the run (R16).
+        has ended the run.
         """
         request = self._run.stop_request
         if request is None or not request.relayed:
@@ -402,14 +405,14 @@ class WorkerStateMachine:
         return [] if self.plan is None else [request]
 
     def on_message(self, message: ServerMessage) -> list[WorkerEffect]:
-        """Process a message from the server, and return the effects that the caller must execute in order.
+        """Process a message from the server, and return the actions (such as sends and merges) to execute in order.
 
         Raises:
             ProtocolError: If the server violates the protocol.
-            RoundMismatchError: If the server is stale, because this worker has seen a later term (R4).
+            RoundMismatchError: If the server is stale, because this worker has seen a later term.
             RunMismatchError: If the server serves another shard.
             RunFinishedError: If the worker already has the final model of the server's run.
-            ReplicaDivergedError: If the anchor diverges from the global model twice in a row.
+            ReplicaDivergedError: If the worker's copy of the global model diverges twice in a row.
         """
         match message:
             case AggregateChunk() | Commit() | OpenRound() if self._awaits_resync:
@@ -486,12 +489,10 @@ class WorkerStateMachine:
         self.plan = plan
         self.open_round = None
         effects: list[WorkerEffect] = []
-        if self._run.stop_request is not None:  # Repeat the request, in case the server has lost it (R16).
+        if self._run.stop_request is not None:  # Repeat the request, in case the server has lost it.
             effects.append(SendMessage(self._run.stop_request))
-        if self.contribution_log.on_round_opened(plan):
-            effects.append(
-                ContributionsResolved(plan.round)
-            )  # A recovery changed the plan; the progress is sent later.
+        if self.contribution_log.on_round_opened(plan):  # A recovery changed the plan; the progress is sent later.
+            effects.append(ContributionsResolved(plan.round))
         if plan.kind is not RoundKind.END:
             size = self.anchor.vector.size
             if plan.count > size:
@@ -503,7 +504,7 @@ class WorkerStateMachine:
         return effects
 
     def _enter_round(self) -> list[WorkerEffect]:
-        """Take part in the open round, or end the run, now that the anchor has reached the preceding round."""
+        """Take part in the open round, or end the run, now that the worker has the previous round's global model."""
         open_round = self.open_round
         if open_round is None:
             return [] if self.plan is None else self._end_run()
@@ -514,7 +515,7 @@ class WorkerStateMachine:
         if self.contribution_log.supersede_if_outdated(plan.round, self.term):
             effects.append(ContributionsResolved(plan.round))
         record = self.contribution_log.in_flight_record(plan.round)
-        if record is not None:  # Send the same values again instead of taking a new snapshot (R6).
+        if record is not None:  # Send the same values again instead of taking a new snapshot.
             effects += map(SendMessage, record.resend(self.term))
         elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
             # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
@@ -531,16 +532,17 @@ class WorkerStateMachine:
         return [RunEnded(None, None)]
 
     def anchor_reader(self, plan: RoundPlan) -> Callable[[slice], Floats] | None:
-        """Return a function that reads the anchor, so that a snapshot can be stored as a bfloat16 difference from it.
+        """Return a function that reads the global model, so that local values can be stored as a bfloat16
+        difference.
 
-        The function maps a slice of positions within the round to the anchor's values there, rounded to the model's
-        precision. Any thread may call this method and the function: if the anchor changes in the meantime, the snapshot
-        is outdated and `make_contribution` rejects it.
+        The function maps a slice of the round's values to the global model's values there, rounded to the model's
+        precision. Any thread may call this method and the function: if the global model changes in the meantime,
+        `make_contribution` rejects the outdated difference.
 
         Returns:
-            The function, or None if the snapshot must be stored as float32: if the memory policy does not stage in
-            bfloat16, if the round's coordinates are not contiguous, or if the round ends training, since no later round
-            would send the rounding error.
+            The function, or None if the local values must be stored as float32: if the model is not very large, if
+                the round's coordinates are not contiguous, or if the round ends training, since no later round would
+                send the rounding error.
         """
         config = self._run.config
         if config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
@@ -567,10 +569,10 @@ class WorkerStateMachine:
         """Turn a snapshot of the local model into this worker's contribution to the open round.
 
         Args:
-            opened: The effect that requested the snapshot.
+            opened: The request for the snapshot, as returned by `on_message`.
             values: The local model at the round's coordinates, float32, read after all earlier updates of these
                 coordinates were merged. The engine keeps and overwrites the array. Alternatively, the local model minus
-                the anchor as bfloat16 (see `anchor_reader`), or None if there is no progress to send.
+                the global model as bfloat16 (see `anchor_reader`), or None if there is no progress to send.
             buffers: The model's buffers, flat float32.
             local_steps: Steps from the previous merge to this snapshot (N).
             overlap_steps: Steps from the previous snapshot to the previous merge (Q).
@@ -578,7 +580,7 @@ class WorkerStateMachine:
 
         Returns:
             The messages to send; empty if the worker has already contributed to the round. None if the round was closed
-            or announced again since `opened`; the progress then stays in the local model.
+            or announced again since `opened`; the changes then stay in the local model.
 
         Raises:
             NonFiniteError: If the snapshot contains NaN or infinity.
@@ -587,7 +589,7 @@ class WorkerStateMachine:
         if open_round is None or open_round.announcement is not opened:
             return None
         if opened.plan.round in self.contribution_log.records:
-            return []  # A worker takes at most one contribution per round (R6).
+            return []  # A worker takes at most one contribution per round.
         record = self._builder.build(
             open_round,
             self.anchor,
@@ -630,7 +632,7 @@ class WorkerStateMachine:
         return effects + self._open_round(commit.plan, commit.elapsed_ms / 1000, commit.pause_ms)
 
     def _apply_round(self, open_round: WorkerRound, commit: Commit) -> list[WorkerEffect]:
-        """Apply a committed round to the anchor and the contribution log, and return the updates for the model."""
+        """Apply a committed round to the worker's copy of the global model, and return updates for the local model."""
         anchor = self.anchor
         plan = open_round.plan
         if plan.kind.is_async and self.incarnation not in commit.async_applied:
@@ -684,7 +686,7 @@ class WorkerStateMachine:
     def _log_outcome(
         self, open_round: WorkerRound, commit: Commit, record: ContributionRecord | None, mask: int
     ) -> None:
-        """Record which buckets (`mask`) of the contribution the round includes, and prune older records."""
+        """Record which ranges (the bits of `mask`) of this worker's update were averaged, and prune older records."""
         is_async = open_round.plan.kind.is_async
         run_round = commit.round
         if is_async:
@@ -695,7 +697,7 @@ class WorkerStateMachine:
             self.contribution_log.record_outcome(record, mask, self.term)
             if mask:
                 self._builder.on_contribution_included(record, open_round)
-        # If a majority contributed to this round, it has committed the previous one, which is therefore durable (R7).
+        # If a majority contributed to this round, it has committed the previous one, which is therefore durable.
         if 2 * open_round.min_contributors > commit.members:
             sum_size = self.anchor.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
             self.contribution_log.prune(
@@ -720,7 +722,7 @@ class WorkerStateMachine:
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
     def _apply_snapshot(self, snapshot: IncomingSnapshot) -> list[WorkerEffect]:
-        """Apply a complete snapshot to the anchor, correct the local model, and rejoin the rounds."""
+        """Adopt a completely downloaded global model, correct the local model accordingly, and rejoin the rounds."""
         anchor = self.anchor
         catch_up = snapshot.catch_up
         self.snapshot_receiver.finish()
@@ -761,7 +763,7 @@ class WorkerStateMachine:
         return [*effects, *self._send_ready(), *self._enter_round()]
 
     def _initialize_model(self, *, weights_differ: bool) -> list[WorkerEffect]:
-        """Return the effects that load the worker's first snapshot of the run into the local model."""
+        """Return the actions that load the global model into the local model when the worker first joins the run."""
         self._run.mark_initialized()
         if not weights_differ:
             return [InitializeModel(None, self.anchor.buffers)]
@@ -774,7 +776,7 @@ class WorkerStateMachine:
         return [InitializeModel(self.anchor.vector, self.anchor.buffers), warning]
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
-        """Return the effects that reset the local model after the run was rolled back or extended."""
+        """Return the actions that reset the local model after the run was rolled back or extended."""
         config = self._run.accept_restart()
         warning = LogWarning(
             f"the run was restarted from round {config.generation_round}: "
@@ -783,7 +785,7 @@ class WorkerStateMachine:
         return [*discard_local_progress(self.contribution_log, self.anchor, self.anchor.buffers), warning]
 
     def _on_snapshot_request(self, kind: SnapshotKind) -> list[WorkerEffect]:
-        """Send the anchor, either as the run's initial model or to a recovering server (R5)."""
+        """Upload the worker's copy of the global model, either as the run's initial model or to a recovering server."""
         anchor = self.anchor
         if kind is SnapshotKind.INITIAL_MODEL and anchor.status is AnchorStatus.RECEIVING:
             return [InitialModelRequested()]
@@ -794,6 +796,6 @@ class WorkerStateMachine:
         return [*effects, *map(SendMessage, snapshot_chunks(anchor, kind, self.sizes.snapshot_chunk_size))]
 
     def initial_model_chunks(self, vector: Floats) -> Iterator[SnapshotChunk]:
-        """Make `vector`, the model's flat float32 parameters, the anchor and return the messages that upload it."""
+        """Adopt `vector`, the model's flat float32 parameters, as the global model and return its upload messages."""
         self.anchor.restore_initial_vector(vector)
         return snapshot_chunks(self.anchor, SnapshotKind.INITIAL_MODEL, self.sizes.snapshot_chunk_size)

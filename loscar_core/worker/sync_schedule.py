@@ -27,7 +27,7 @@ class TrainingAction(Enum):
 
 
 class SyncSchedule:
-    """The snapshot and merge schedule of one worker.
+    """Decides when a worker copies its model to send an update (a snapshot), and when it merges the average.
 
     Args:
         local_steps: Number of steps from a merge to the next snapshot (N), or None to decide by time.
@@ -54,11 +54,13 @@ class SyncSchedule:
 
     @property
     def is_automatic(self) -> bool:
-        """Whether neither N nor Q is fixed, so that the worker contributes to each round as soon as it can."""
+        """Whether neither local nor overlap steps are fixed, so that the worker joins each round as soon as it can."""
         return self.local_steps is None and self.overlap_steps is None
 
     def drain(self) -> None:
-        """Set N and Q to 0 after training has ended, so that the worker contributes to each round immediately."""
+        """Set the local and overlap steps to 0 after training has ended, so that the worker joins each round at
+        once.
+        """
         self.local_steps = self.overlap_steps = 0
 
     def on_step(self) -> None:
@@ -78,7 +80,7 @@ class SyncSchedule:
             The action. It is never WAIT if `update` is given.
         """
         if update is not None:
-            # Delay an aggregate until Q steps after its own snapshot (R15). No step follows a final snapshot (R14).
+            # Delay an aggregate until Q steps after its own snapshot. No step follows a final snapshot.
             is_awaited = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
             if is_awaited and not self.in_final_round and self._needs_overlap_steps():
                 return TrainingAction.TRAIN
@@ -112,21 +114,21 @@ class SyncSchedule:
         )
 
     def on_snapshot(self, plan: RoundPlan) -> None:
-        """Record that a snapshot was taken for the round of `plan`."""
+        """Record that the local model was copied to send an update for the round that `plan` describes."""
         self.in_flight_round = plan.round
         self.in_final_round = plan.kind.ends_training
         self.steps_since_snapshot = 0
 
     def on_snapshot_rejected(self, round_: int) -> None:
-        """Allow another snapshot, because the snapshot for `round_` was too late or the worker was disconnected."""
+        """Allow another update, because the one for `round_` was too late or the worker was disconnected."""
         if self.in_flight_round == round_:
             self._clear_in_flight()
 
     def on_round_resolved(self, round_: int, now: float) -> bool:
-        """Record that the outcome of all snapshots up to `round_` is merged.
+        """Record that the results of all rounds up to `round_` have been merged into the local model.
 
         Returns:
-            False if the snapshot of a later round is still in flight, otherwise True.
+            False if the update for a later round is still in flight, otherwise True.
         """
         if self.in_flight_round is not None and round_ < self.in_flight_round:
             return False

@@ -9,8 +9,8 @@ class UnsentSteps:
     """Remembers at which step count each portion of the model was last included in a round.
 
     Rounds visit the coordinates in turn, so a round covers the coordinates that have waited longest. A queue of
-    (number of coordinates, step count) therefore replaces a count per coordinate. The result is exact for regular
-    sweeps, and correct on average for other selections.
+    (number of coordinates, step count) therefore replaces a count per coordinate. The result is exact if the rounds
+    cover each coordinate once per cycle, and otherwise correct on average.
 
     Args:
         num_parameters: Number of parameters of the model.

@@ -164,7 +164,7 @@ def inclusion_to_pb(table: dict[bytes, InclusionEntry]) -> pb.InclusionTable:
 
 
 def mask_to_bytes(mask: int) -> bytes:
-    """Encode a bitmask of buckets in as few little-endian bytes as possible."""
+    """Encode a bit mask in as few little-endian bytes as possible."""
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
 
@@ -242,7 +242,7 @@ def assignment_from_pb(message: pb.DataAssignment) -> DataAssignment:
 
 
 def snapshot_chunk_to_pb(chunk: m.SnapshotChunk) -> pb.SnapshotChunk:
-    """Convert a snapshot chunk without its values, which `zero_copy.encode_with_values` appends."""
+    """Convert a chunk of a model transfer without its values, which `zero_copy.encode_with_values` appends."""
     return pb.SnapshotChunk(
         kind=enum_to_pb(chunk.kind), offset=chunk.offset, total=chunk.total, deflated_size=chunk.deflated_size
     )

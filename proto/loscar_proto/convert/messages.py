@@ -193,7 +193,7 @@ def _commit_from_pb(message: pb.Commit) -> m.Commit:
 
 
 def _body_field_names(envelope_type: Any) -> dict[str, str]:
-    """Map the type name of each alternative of an envelope's `body` to its field name."""
+    """Map each message type in the `body` oneof of `WorkerMessage` or `ServerMessage` to its field name."""
     return {field.message_type.name: field.name for field in envelope_type.DESCRIPTOR.oneofs_by_name["body"].fields}
 
 
@@ -203,14 +203,17 @@ _BODY_FIELDS = {
 
 
 def _encode_by_reflection(envelope_type: Any, message: Any) -> bytes:
-    """Convert a dataclass with `CONVERTER`, and serialize it as the body of an envelope."""
+    """Convert a dataclass with `CONVERTER`, and serialize it as the body of a `WorkerMessage` or `ServerMessage`."""
     body = _BODY_FIELDS[envelope_type][type(message).__name__]
     encoded: bytes = envelope_type(**{body: CONVERTER.to_pb(message)}).SerializeToString()
     return encoded
 
 
 def _make_decoders(envelope_type: Any, **overrides: Callable[[Any], Any]) -> dict[str, Callable[[Any], Any]]:
-    """Return a decoder for each `body` field of an envelope. Fields without an override use `CONVERTER`."""
+    """Return a decoder for each field in the `body` oneof of `WorkerMessage` or `ServerMessage`.
+
+    Fields that are not in `overrides` are converted to the dataclass of the same name.
+    """
     reflective = {
         body: partial(CONVERTER.from_pb, getattr(m, name)) for name, body in _BODY_FIELDS[envelope_type].items()
     }
@@ -230,7 +233,7 @@ _SERVER_DECODERS: dict[str, Callable[[Any], m.ServerMessage]] = _make_decoders(
 
 
 def _values_field_numbers(envelope_type: Any, *bodies: str) -> dict[int, int]:
-    """Map the field number of each named body to the number of that body's `values` field."""
+    """Map the field number of each named `body` oneof alternative to the number of its `values` field."""
     fields = [envelope_type.DESCRIPTOR.fields_by_name[body] for body in bodies]
     return {field.number: field.message_type.fields_by_name["values"].number for field in fields}
 
@@ -241,7 +244,7 @@ _BATCH_FIELD: int = pb.ServerMessage.DESCRIPTOR.fields_by_name["batched"].number
 
 
 def _encode_zero_copy(envelope_type: Any, body: str, message: Any, values: Payload) -> bytes:
-    """Serialize an envelope with `message` in its field `body`, adding `values` without protobuf's extra copies."""
+    """Serialize a wrapper message with `message` in its field `body`, adding `values` without protobuf's copies."""
     field = envelope_type.DESCRIPTOR.fields_by_name[body]
     return encode_with_values(message, field.number, field.message_type.fields_by_name["values"].number, values)
 
@@ -253,7 +256,7 @@ def _decode(
     values_fields: dict[int, int],
     batch_field: int | None = None,
 ) -> list[M]:
-    """Parse an envelope and return its body, followed by the bodies batched in the field number `batch_field`."""
+    """Parse a `WorkerMessage` or `ServerMessage`; return its body and those batched in the field `batch_field`."""
     try:
         split = split_values(data, values_fields, batch_field)
         if split is not None:

@@ -31,7 +31,7 @@ def _encode_varint(number: int) -> bytes:
 
 
 def encode_with_values(body: Message, body_field: int, values_field: int, values: bytes | memoryview) -> bytes:
-    """Serialize an envelope with `body` in field `body_field`, adding `values` as the body's `values_field`."""
+    """Serialize a wrapper message with `body` in field `body_field`, adding `values` as the body's `values_field`."""
     inner = body.SerializeToString()
     header = b"" if not values else _encode_varint(values_field << 3 | _LENGTH_DELIMITED) + _encode_varint(len(values))
     size = _encode_varint(len(inner) + len(header) + len(values))
@@ -47,7 +47,7 @@ def append_repeated_field(data: bytes, field_number: int, messages: Iterable[byt
 def split_values(
     data: bytes, values_fields: Mapping[int, int], trailing_field: int | None = None
 ) -> tuple[bytes, memoryview] | None:
-    """Split a serialized envelope into the envelope without its body's values, and a view of those values.
+    """Split a serialized message into the message without its large `values` field, and a view of that field.
 
     Args:
         data: Serialized `WorkerMessage` or `ServerMessage`.

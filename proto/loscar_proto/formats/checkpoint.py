@@ -71,9 +71,9 @@ def decode_server_state(arrays: NamedArrays) -> SavedState:
 def encode_worker_state(saved: SavedWorker) -> dict[str, NDArray[Any]]:
     """Return a copy of a worker's state as arrays.
 
-    The keys are `state` (uint8), the anchor's `vector` and `buffers` (float32), `messages_N` (uint8) for the serialized
-    messages of each contribution in the log, and `unconfirmed_TERM` (float32) for the sum of the contributions to each
-    unconfirmed term that were dropped from the log.
+    The keys are `state` (uint8), the global model's `vector` and `buffers` (float32), `messages_N` (uint8) for the
+    messages of each recently sent update, and `unconfirmed_TERM` (float32) for the sum of the older updates in each
+    term that a recovery may still abandon.
     """
     log = saved.contribution_log
     replica = saved.state.replica
@@ -197,7 +197,7 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
 def _record_from_pb(
     saved: pb.SavedContribution, data: bytes, state: SavedState, sizes: TransferSizes
 ) -> ContributionRecord:
-    """Rebuild the record of a contribution from its metadata and `data`, the messages that were sent for it."""
+    """Rebuild the record of a worker's update from its metadata and `data`, the messages that were sent for it."""
     messages = []
     start = 0
     for size in saved.message_sizes:

@@ -61,7 +61,7 @@ def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, end_
         layout: Names, shapes and dtypes of the tensors.
         vector: Flat float32 parameters in the layout's order.
         buffers: Flat float32 buffers in the layout's order.
-        end_marker: For a final model, the run's `RunConfig.end_marker` in hexadecimal; otherwise empty.
+        end_marker: For a final model, the run's ID and restart counter in hexadecimal; otherwise empty.
     """
     # Write the widest dtypes first, so that every tensor is aligned.
     tensors = sorted(
@@ -91,7 +91,7 @@ def model_file_bytes(layout: Layout) -> int:
 
 
 def read_end_marker(path: Path) -> str:
-    """Return the `end_marker` that a model was saved with, or an empty string if it has none or is unreadable."""
+    """Return the ID (with restart counter) of the run whose final model a file holds; empty if none or unreadable."""
     try:
         with safe_open(path, framework="numpy") as file:
             return str((file.metadata() or {}).get(_END_MARKER_KEY, ""))

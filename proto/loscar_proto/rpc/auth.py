@@ -19,7 +19,7 @@ from loscar_proto.rpc.join_url import (
 
 @dataclass(frozen=True, slots=True)
 class ClientSecurity:
-    """A client's token and TLS settings. They are not used for a join URL, which brings its own.
+    """A client's token and TLS settings. A join URL replaces them with its own token and certificate hash.
 
     Attributes:
         token: Bearer token of the run, or None.
@@ -47,7 +47,7 @@ class ServerSecurity:
     """A server's token and TLS settings.
 
     Attributes:
-        token: Bearer token that clients must present, the issuer of the run's join URLs, or None to admit everyone.
+        token: Bearer token that clients must present, a verifier of the tokens in join URLs, or None to admit all.
         certificate: PEM file of the server's certificate, or None to serve without TLS.
         key: PEM file of the server's private key.
         client_ca: PEM file of the CA that signs client certificates, which enables mutual TLS.
@@ -152,7 +152,7 @@ async def check_token(metadata: Sequence[Any] | None, token: str | JoinUrlIssuer
 
     Args:
         metadata: Key-value pairs of the call.
-        token: Expected token, the issuer of the run's join URLs, or None to accept any call.
+        token: Expected token, a verifier of the tokens in the run's join URLs, or None to accept any call.
 
     Raises:
         AuthenticationError: The token is missing or wrong, or its join URL has expired or been revoked.

@@ -37,7 +37,7 @@ _FRAGMENT_PATTERN = re.compile(rf"{SCHEME}|(^|[^/:])/[\w-]+\.|^[\w.-]*\.\d+\.[\w
 
 
 class JoinUrl(str):
-    """A parsed join URL. Its string value is only the addresses, so that logs and errors never reveal the token.
+    """A server's addresses, certificate hash and access token. As a string it is only the addresses, safe to log.
 
     Args:
         addresses: Comma-separated HOST:PORT addresses of one server.
@@ -102,7 +102,7 @@ def sign_token(secret: bytes, name: str, expires_at: int) -> str:
 
 
 class JoinUrlIssuer:
-    """Issues, verifies and revokes the join URLs of one server.
+    """Issues, verifies and revokes a server's join URLs, which hold its addresses, certificate hash and a token.
 
     All state is in files, so `loscar invite` can issue and revoke URLs while the server is running.
 

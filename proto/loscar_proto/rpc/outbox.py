@@ -61,7 +61,7 @@ class RateMeter:
 
     @property
     def is_slow(self) -> bool:
-        """Whether the connection is slow enough that compressing snapshots is worth the CPU time."""
+        """Whether the connection is slow enough that compressing model transfers is worth the CPU time."""
         return self.bytes_per_s is not None and self.bytes_per_s < COMPRESS_BELOW_BYTES_PER_S
 
     def max_message_bytes(self, default: int) -> int:

@@ -45,12 +45,12 @@ def _temporary_directory() -> str:
 
 
 def allocate_in_temp_file(size: int) -> NDArray[np.float32] | None:
-    """Call `allocate_file_backed` with the directory for large temporary files."""
+    """Allocate `size` float32 values in a temporary file on disk, or return None if there is not enough space."""
     return allocate_file_backed(size, _temporary_directory())
 
 
 def allocate_in_temp_file_or_warn(size: int) -> NDArray[np.float32] | None:
-    """Allocate an array as `allocate_in_temp_file` does, and warn once if there is no space."""
+    """Allocate `size` float32 values in a temporary file. If there is no space, warn once and return None."""
     array = allocate_in_temp_file(size)
     if array is None and hasattr(os, "posix_fallocate"):
         _warn_no_space_once(_temporary_directory())
