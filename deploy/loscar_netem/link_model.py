@@ -16,7 +16,7 @@ class OneWayLinkModel:
 
     Args:
         spec: Delay, jitter and bandwidth.
-        outages: (start, end) of each outage, in seconds on the clock that is passed to `transit`.
+        outages: (start, end) of each outage, in seconds on the clock that is passed to `compute_arrival_time`.
         rng: Source of the jitter.
     """
 

@@ -124,7 +124,7 @@ def join(
 ) -> Session:
     """Join a run as a worker, and block until the run has started.
 
-    The model receives the run's current weights, and its parameters become views into a flat storage until the session
+    The model receives the run's current weights, and its parameters become views into a flat tensor until the session
     is closed. Move or cast the model before this call, never after it. The optimizer may be created before or after.
 
     Args:
@@ -137,11 +137,11 @@ def join(
         slot: Index to request for this worker, which fixes the order of summation. None takes the lowest free index.
         run_name: Join only the run with this `--run-name` or `Session.run_id`. If that run has ended, the model
             receives its final weights and the session is finished immediately.
-        local_steps: Steps between a merge and the next contribution, or "auto" to wait for `sync_interval_s` instead.
+        local_steps: Steps between a merge and the next upload, or "auto" to wait for `sync_interval_s` instead.
             None uses the server's setting.
-        sync_interval_s: Seconds between a merge and the next contribution if `local_steps` is "auto". None uses the
+        sync_interval_s: Seconds between a merge and the next upload if `local_steps` is "auto". None uses the
             server's setting.
-        overlap_steps: Steps between a contribution and the merge of its average, or "auto" to merge on arrival. With 0,
+        overlap_steps: Steps between an upload and the merge of its average, or "auto" to merge on arrival. With 0,
             training blocks during each round. None uses the server's setting.
         extra_buffers: Names of buffers and frozen parameters to average in addition to those that are detected.
         sync_frozen: If False, frozen tensors keep their local values and are not compared between workers. Use this for
@@ -154,8 +154,8 @@ def join(
         server_timeout_s: Seconds to keep reconnecting after a lost connection. Training continues meanwhile.
         on_round: Called in the training thread with a `RoundRecord` after each round was merged.
         on_evaluation: Called with the session and the round number after every `--eval-every`-th round was merged.
-        state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, slot, weights and unsent
-            progress.
+        state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, index, weights and unsent
+            training.
         process_group: The `torch.distributed` ranks that form one worker, all of which must call this function. Rank 0
             joins with its arguments, and the other ranks mirror its model. "auto" uses the group of
             DistributedDataParallel, or else the default group. None makes this process a worker by itself.
@@ -178,7 +178,7 @@ def join(
         RunMismatchError: If the server hosts another run than `run_name` or `state_dict` requires.
         VersionMismatchError: If the server uses another protocol version.
         AuthenticationError: If the token or certificate is not accepted.
-        RejectedError: If the run is full or the slot is taken.
+        RejectedError: If the run is full or the requested index is taken.
 
     Example:
         >>> with loscar.join(address, model, optimizer=optimizer) as session:

@@ -101,7 +101,7 @@ class AssignedBatchSampler:
             yield [index for span in ranges for index in sample_indices(span, spec.length, spec.seed)]
 
     def _next_ranges(self) -> list[SampleRange]:
-        """Return the sample ranges of the next batch, waiting for the server if no samples are assigned."""
+        """Return the next batch as ranges of the shuffled dataset, waiting for the server if none are assigned."""
         client = self._client
         runner = client.primary_runner
         started_s = time.monotonic()

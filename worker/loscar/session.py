@@ -93,7 +93,7 @@ class Session:
     # --- Training -------------------------------------------------------------------------------------------
 
     def step(self, loss: Tensor | float | None = None) -> None:
-        """Count an optimizer step, and take the snapshots and merge the averages that are due.
+        """Count an optimizer step, and when due, send parameters to the server and merge the averages it returned.
 
         Call this after every optimizer step. With `overlap_steps="auto"`, it waits for the network only at the end of
         the run. After the run has finished, it undoes the step, so that the model keeps its final values.
@@ -172,7 +172,10 @@ class Session:
         self._keeps_edits = self._properties.finished and is_driven_by_hook
 
     def _defer_step(self) -> bool:
-        """Leave this step to the optimizer hook if the loop edits weights, and return whether it was deferred."""
+        """If the loop edits weights after optimizer steps, postpone counting this step and return True.
+
+        The optimizer hook then counts it, so that merges happen just before the loop's edit.
+        """
         if self._flat_model.constraints.edited_after is None or self.closed:
             return False
         if self.finished:
@@ -193,7 +196,7 @@ class Session:
         self._backend.restore_final_model(keep_parameters=self._keeps_edits)
 
     def _call(self, description: str, function: Callable[[Participant], T]) -> T:
-        """Call `function` with the participant. With several ranks, rank 0 calls it and all ranks get the result."""
+        """Call `function` with the object that talks to the server. With several ranks, all get rank 0's result."""
         if isinstance(self._backend, RankBroadcast):
             return self._backend.call(description, function)
         return function(self._backend)
@@ -309,10 +312,10 @@ class Session:
     def global_model(self) -> Iterator[None]:
         """Temporarily load the global model into the local module.
 
-        During training, the local weights differ from the global model by this worker's unsent progress. Use this
+        During training, the local weights differ from the global model by this worker's unsent training. Use this
         context manager to evaluate or save the global model. On exit, the local parameters and buffers are restored.
 
-        The values come from this worker's replica as of the last committed round, so the call does not use the network.
+        The values come from this worker's copy as of the last committed round, so the call does not use the network.
         Rounds continue in the background. After the run has finished, nothing is swapped.
 
         Note:
@@ -342,7 +345,7 @@ class Session:
         model. It does not include the optimizer's state or the position in the data.
 
         Returns:
-            The worker's identity, its local model, its replica of the global model and its recent contributions. The
+            The worker's identity, its local model, its copy of the global model and its recently sent updates. The
             dictionary contains only tensors, numbers and strings, so `torch.load(weights_only=True)` accepts it. With
             several ranks, all must call this method, and all but rank 0 receive an empty dictionary.
 
@@ -370,7 +373,7 @@ class Session:
         return read_model_values(self._flat_model)
 
     def _keep_last_local_values(self) -> None:
-        """Keep a copy of the local model as it enters the final round, for `_last_local_values`."""
+        """Arrange to save a copy of the local model just before the run's final round averages it."""
         self._properties.primary.copier.capture_local_values = self.copy_local_values
 
     def _last_local_values(self) -> Floats:
@@ -425,7 +428,7 @@ class Session:
             self._participant.stop_run(reason)
 
     def drain(self, timeout_s: float) -> bool:
-        """Stop training, and take part in rounds until all local progress has reached the server.
+        """Stop training, and take part in rounds until all of this worker's training has reached the server.
 
         Call this before leaving a run early. If each round covers a fraction `density` of the model, it takes about
         `1 / density` rounds.
@@ -434,7 +437,7 @@ class Session:
             timeout_s: Maximum number of seconds to wait.
 
         Returns:
-            Whether all progress was sent.
+            Whether everything was sent.
 
         Raises:
             LoscarError: If the session fails while waiting.
@@ -472,7 +475,7 @@ class Session:
         """Leave the run immediately. Calling it again has no effect.
 
         The model keeps its current values, which are the global model only if the run has finished. Its parameters
-        no longer share one flat storage.
+        no longer share one flat tensor.
 
         Args:
             reason: The reason to report to the server. By default, "finished" or "left".
@@ -499,7 +502,7 @@ class Session:
             self.close(LeaveReason.FAILED, f"{type(error).__name__}: {error}"[:MAX_ERROR_DETAIL_LENGTH])
 
     def _hand_over(self) -> Participant:
-        """Return the participant for use by a session with several ranks, which becomes responsible for closing it."""
+        """Give up and return this session's server connection, for a multi-rank session that will then close it."""
         assert self._participant is not None
         atexit.unregister(self._disconnect)
         return self._participant
@@ -581,7 +584,7 @@ class Session:
 
     @property
     def in_final_round(self) -> bool:
-        """Whether the worker has contributed to the final round and waits for the result.
+        """Whether the worker has sent its model for the run's final averaging round and waits for the result.
 
         Example:
             >>> session.in_final_round
@@ -639,7 +642,7 @@ class Session:
 
     @property
     def end_marker(self) -> str:
-        """Hexadecimal string that identifies the end of this run. It changes if the run is extended or rolled back.
+        """Hexadecimal ID that marks this run as completed. It changes if the run gets a higher limit or is rolled back.
 
         Example:
             >>> session.end_marker.startswith(session.run_id)
@@ -690,7 +693,7 @@ class Session:
 
     @property
     def position(self) -> Position:
-        """Term and round of the last commit that this worker has received. It may not be merged into the model yet.
+        """Server term and round number of the last global update received. It may not be merged into the model yet.
 
         Example:
             >>> session.position.round >= session.round
@@ -714,7 +717,7 @@ class Session:
 
         It follows whichever of `--rounds`, `--duration` and `--max-steps` is closest to its limit, and not this
         worker's own steps. It is therefore about equal on all workers, including slow workers and those that join late.
-        It decreases only if the run is extended or rolled back.
+        It decreases only if the run gets a higher limit or is rolled back.
 
         Example:
             >>> 0 <= session.progress <= 1
@@ -764,7 +767,7 @@ class Session:
 
     @property
     def bytes_up(self) -> int:
-        """Payload bytes of all contributions that this worker has sent.
+        """Payload bytes of all model updates that this worker has sent.
 
         Example:
             >>> print(f"sent {session.bytes_up / 1e6:.1f} MB")
@@ -774,7 +777,7 @@ class Session:
 
     @property
     def bytes_down(self) -> int:
-        """Payload bytes of all aggregates that this worker has received.
+        """Payload bytes of all averaged updates that this worker has received.
 
         Example:
             >>> print(f"received {session.bytes_down / 1e6:.1f} MB")
@@ -784,9 +787,9 @@ class Session:
 
     @property
     def contributions(self) -> dict[str, int]:
-        """Number of contributions that this worker has sent, in total and by outcome.
+        """Number of model updates that this worker has sent, in total and by what the server did with them.
 
-        Each "sent" contribution is "included" in an aggregate, "deferred" to a later round, or still "outstanding".
+        Each "sent" update is "included" in a round's average, "deferred" to a later round, or still "outstanding".
 
         Example:
             >>> list(session.contributions)
@@ -830,5 +833,5 @@ class Session:
 
     @property
     def _engine(self) -> Any:
-        """The protocol engine for the primary server, for inspection by tests. It belongs to the I/O thread."""
+        """The protocol state machine for the server of shard 0, for tests. It belongs to the I/O thread."""
         return self._properties.primary_runner.connection.engine

@@ -165,7 +165,7 @@ def _split_distinct(option: str, text: str, separator: str) -> list[str]:
 
 
 def _blocking_steps(args: Namespace) -> int:
-    """Return the local steps of the blocking runs: --blocking-steps, --local-steps, or the steps per sync interval."""
+    """Return the steps per round of the variant that waits for each average, from --blocking-steps or other options."""
     if options.parse_steps_or_auto("--overlap-steps", args.overlap_steps) == 0:
         raise ConfigError("--overlap-steps 0 would block: the overlapped runs need auto or at least 1")
     if args.blocking_steps is not None:

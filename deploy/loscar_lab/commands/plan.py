@@ -40,7 +40,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def read_scenario(args: Namespace) -> ClusterScenario:
-    """Build the scenario from the parsed options. Raises ConfigError for invalid or conflicting values."""
+    """Describe the model, workers and links to estimate from the options. Raises ConfigError for invalid values."""
     from loscar_lab.plan.run_estimator import ClusterScenario, WorkerGroup, divide_server_bandwidth
     from loscar_netem.link_spec import LinkSpec, parse_links
 

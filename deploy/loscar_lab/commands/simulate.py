@@ -61,7 +61,7 @@ def run(args: Namespace) -> int:
 
 
 def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan:
-    """Build a plan from the parsed options, loading the task unless `task` is given. Limits PyTorch to one thread.
+    """Describe the run to simulate from the options, loading the task if none is given. Limits PyTorch to one thread.
 
     Raises:
         ConfigError: If an option is invalid, the task is unknown, or its data is missing.

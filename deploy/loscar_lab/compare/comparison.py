@@ -94,7 +94,7 @@ class RunMetrics:
 
 @dataclass(frozen=True, slots=True)
 class ComparisonRow:
-    """The outcome of one `Case`, which becomes one line of compare.csv.
+    """The outcome of one run of a comparison, which becomes one line of compare.csv.
 
     Attributes:
         lost: Number of workers that did not finish the run.
@@ -213,7 +213,7 @@ def _fastest_machine_options(common: Namespace, link: str) -> dict[str, Any]:
 
 
 def _variant_options(variant: str, blocking_steps: int, own_density: bool) -> dict[str, Any]:
-    """Return the option overrides of a variant. Options that its method fixes are reset to None."""
+    """Return the command-line options that select one of the compared methods. Options that it fixes become None."""
     if variant in VARIANTS:
         schedule = {"local_steps": str(blocking_steps), "overlap_steps": "0"} if variant == "blocking" else {}
         return {"merge": "overwrite" if variant == "overwrite" else "delay-corrected", **schedule}
@@ -249,7 +249,7 @@ def run_all(
 
 
 def make_comparison_row(case: ComparisonCase, run: RunData, target_loss: float | None, stopped: str) -> ComparisonRow:
-    """Return the row of a finished run, computed from its run directory."""
+    """Return a finished run's line of the comparison table, computed from its run directory."""
     summary = run.summary or {}
     workers = run.workers()
     idle = [w.idle_fraction for w in workers if w.idle_fraction is not None]

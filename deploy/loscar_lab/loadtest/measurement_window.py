@@ -15,7 +15,7 @@ MIN_MEASURED_ROUNDS = 10
 
 
 class LoadTestCounters(NamedTuple):
-    """Cumulative wall time, contributions sent, and CPU time of the server and of the synthetic workers."""
+    """Cumulative wall time, updates sent, and CPU time of the server and of the synthetic workers."""
 
     seconds: float
     contributions: int
@@ -48,7 +48,7 @@ class MeasurementWindow:
         self._last_warmup_round: int | None = None
 
     def on_commit(self, round_: int) -> None:
-        """Advance the window. Every worker reports every round; only the first report counts."""
+        """Count a completed round, and start or end the measurement if due. Only a round's first report counts."""
         if round_ <= self.last_round:
             return
         self.last_round = round_
@@ -71,7 +71,7 @@ class MeasurementWindow:
 
     @property
     def totals(self) -> LoadTestCounters:
-        """The increase of each counter over the window, which must have closed."""
+        """The increase of each counter over the measured rounds. The measurement must have ended."""
         assert self.start is not None
         assert self.end is not None
         return LoadTestCounters._make(end - start for start, end in zip(self.start, self.end, strict=True))

@@ -1,9 +1,9 @@
 """Measures the cost of a round with many synthetic workers on one server.
 
-A synthetic worker has a real protocol engine and connection, but no model. All workers share one anchor of zeros, send
-zeros at full size, and verify every aggregate and digest. Several hundred workers fit into one process. The test
-measures the time from the opening of a round to its commit as each worker sees it, and, if psutil is installed, the
-server's CPU time and memory. It does not need PyTorch.
+A synthetic worker has a real protocol state machine and connection, but no model. All workers share one all-zero
+copy of the global model, send zeros at full size, and verify every average and checksum. Several hundred workers fit
+into one process. The test measures the time from the opening of a round to its commit as each worker sees it, and,
+if psutil is installed, the server's CPU time and memory. It does not need PyTorch.
 """
 
 from __future__ import annotations
@@ -69,14 +69,17 @@ def check_private_address(server: str) -> None:
 
 
 def message_sizes(selected: int, message_bytes: int) -> Iterator[tuple[int, int, int]]:
-    """Yield (bucket, offset, number of values) for each message of a float32 contribution of `selected` values."""
+    """Yield (bucket index, offset, number of values) for each message that uploads `selected` float32 values.
+
+    A bucket is a range of the round's values that the server averages as a unit.
+    """
     for bucket in make_buckets(selected):
         for offset, length in chunk_ranges(bucket, message_bytes // 4):
             yield bucket.index, offset, length
 
 
 class SyntheticWorker:
-    """A worker without a model that contributes zeros until the run ends or enough rounds have been measured.
+    """A worker without a model that sends all-zero updates until the run ends or enough rounds have been measured.
 
     Attributes:
         seconds: Time from opening to commit of each round after the warm-up.
@@ -160,8 +163,8 @@ class LoadTest:
     Attributes:
         window: Tracks the warm-up and the measured rounds.
         done_event: Set when the workers should leave the run.
-        contributions: Number of contributions that all workers have sent, including the warm-up.
-        zeros, digest: The anchor that all workers share, and its checksum. Rounds of zeros do not change it.
+        contributions: Number of updates that all workers have sent, including the warm-up.
+        zeros, digest: The global model that all workers share, and its checksum. Rounds of zeros do not change it.
     """
 
     def __init__(

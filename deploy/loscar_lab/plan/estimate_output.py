@@ -1,4 +1,4 @@
-"""Formats a plan as a table, as JSON, and as the commands that start the run."""
+"""Formats the estimate for a run as a table, as JSON, and as the commands that start the run."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[s
 
 
 def plan_to_json(plan: RunEstimate, command_options: CommandOptions) -> dict[str, Any]:
-    """Return the plan as a dictionary. Times are in seconds, sizes in bytes, and lists are indexed by slot."""
+    """Return the estimate as a dictionary. Times are in seconds and sizes in bytes. Lists are per worker."""
     scenario = plan.scenario
     profiles = plan.profiles_by_slot
     server_in, server_out = plan.server_bytes_per_day
@@ -124,7 +124,7 @@ def plan_to_json(plan: RunEstimate, command_options: CommandOptions) -> dict[str
 
 
 def print_plan(plan: RunEstimate, command_options: CommandOptions, console: Console) -> None:
-    """Print the plan as a table and commands."""
+    """Print the run's predicted settings and costs as a table, followed by the commands that start it."""
     console.print(_table(plan))
 
     width = min(_MAX_COMMAND_WIDTH, console.width - len("     \\"))

@@ -58,7 +58,7 @@ class WorkerGroup:
 
 @dataclass(frozen=True, slots=True)
 class ClusterScenario:
-    """The input of the planner.
+    """The model size, workers and links for which `loscar plan` predicts a run.
 
     Attributes:
         num_parameters: Number of trainable parameters of the model.
@@ -101,7 +101,7 @@ class RoundProfile:
 
     Attributes:
         steps: Optimizer steps between two merges.
-        overlap_steps: Optimizer steps between a snapshot and the merge of its aggregate.
+        overlap_steps: Optimizer steps between sending parameters and merging their average.
         idle_fraction: Fraction of the time in which training is blocked.
         wire_up, wire_down: Bytes sent and received on the link per round.
         uplink_utilization, downlink_utilization: Fraction of the time in which the link is busy; 0 if it is unlimited.
@@ -133,9 +133,9 @@ class RunEstimate:
     Attributes:
         coordinates: Number of coordinates that a round sends.
         wire_dtype: Dtype of the values on the wire.
-        sync_interval_s: Seconds from the opening of a round until the workers contribute.
+        sync_interval_s: Seconds from the opening of a round until the workers send their updates.
         round_s: Seconds between two rounds.
-        flight_s: Seconds from a contribution until its aggregate arrives, for the slowest synchronous group.
+        flight_s: Seconds from an upload until its average arrives, for the slowest synchronous group.
         profiles: The average round of each group in `scenario.groups`.
         start_s: Upper bound for the seconds until all workers have the initial model.
         final_s: Total seconds of the final rounds.
@@ -162,7 +162,7 @@ class RunEstimate:
 
     @property
     def synchronous_profiles(self) -> list[RoundProfile]:
-        """The profiles of the groups that are not stragglers."""
+        """The average round of each group of workers that is fast enough to take part in synchronous rounds."""
         return [profile for profile in self.profiles if not profile.is_straggler]
 
     @property
@@ -194,7 +194,7 @@ class RunEstimate:
 
     @property
     def profiles_by_slot(self) -> list[RoundProfile]:
-        """The profile of each worker, indexed by slot."""
+        """The timing and traffic of an average round for each worker, in the order of the workers' indices."""
         return [c for c, group in zip(self.profiles, self.scenario.groups, strict=True) for _ in range(group.count)]
 
     @property
@@ -206,10 +206,10 @@ class RunEstimate:
     def memory(self) -> tuple[int, int]:
         """Estimate the peak memory in bytes of a worker and of the server, excluding model, optimizer and libraries.
 
-        A worker holds the anchor, the indices, values and payloads of a few rounds, and the aggregates that arrive
-        during one step. The server holds the global model, a copy for downloads, and the accumulator with all
-        contributions of a round. Depending on the memory policy, a worker also holds the sum of its unconfirmed
-        contributions, and the server holds the error-feedback residual and the stragglers' replicas.
+        A worker holds a copy of the global model, the indices, values and payloads of a few rounds, and the averages
+        that arrive during one step. The server holds the global model, a copy for downloads, and all updates of a
+        round. Depending on the model's size, a worker also holds the sum of its unconfirmed updates, and the server
+        holds the error-feedback residual and a copy of the model for each straggler.
         """
         d, k = self.scenario.num_parameters, self.coordinates
         policy = MemoryPolicy.for_model(d)
@@ -236,7 +236,7 @@ class RunEstimate:
 
 
 class _ProxyTask(Task):
-    """A task whose model is one vector that changes in every step, so that there is always progress to send."""
+    """A task whose model is one vector that changes in every step, so that there is always an update to send."""
 
     def __init__(self, size: int, workers: int, *, identical_models: bool) -> None:
         dataset = ArrayDataset(torch.zeros(workers, 1), torch.zeros(workers))
@@ -263,7 +263,7 @@ Merges = list[list[tuple[RoundRecord, int, int]]]
 def _simulate(
     groups: tuple[WorkerGroup, ...], config: RunConfig, size: int, *, identical_models: bool
 ) -> tuple[SimulationResult, Merges]:
-    """Simulate a run for a model of `size` parameters, using a proxy model with about as many buckets."""
+    """Simulate a run for a model of `size` parameters, using a small model whose messages are scaled up to match."""
     proxy_size = min(size, MAX_STAND_IN_MODEL_SIZE)
 
     def without_jitter(direction: OneWayLinkSpec) -> OneWayLinkSpec:
@@ -297,7 +297,7 @@ def _simulate(
 
 
 def estimate_run(scenario: ClusterScenario) -> RunEstimate:
-    """Simulate the scenario and return the plan. Raises ConfigError if its settings are invalid."""
+    """Simulate the scenario and return its predicted settings and timing. Raises ConfigError if it is invalid."""
     num_parameters, groups = scenario.num_parameters, scenario.groups
     rounds = MEASURED_ROUNDS if scenario.config.has_fixed_sync_schedule else TUNING_ROUNDS + MEASURED_ROUNDS
     config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE)
@@ -331,7 +331,7 @@ def estimate_run(scenario: ClusterScenario) -> RunEstimate:
 
 
 def _measure_profile(group: WorkerGroup, merges: list[tuple[RoundRecord, int, int]]) -> RoundProfile:
-    """Return the average of a simulated worker's last rounds."""
+    """Return the mean timing and traffic of a simulated worker's last rounds."""
     window = min(MEASURED_ROUNDS // 2, len(merges) - 1)
     records = [record for record, *_ in merges[-window:]]
     last_aggregate_s = records[-1].received_s

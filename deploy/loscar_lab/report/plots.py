@@ -178,7 +178,10 @@ def loss_figure(panels: Mapping[str, Sequence[Series]], x_axis: XAxis, target_lo
 
 
 def staleness_figure(runs: Sequence[RunData]) -> Figure | None:
-    """Plot each worker's overlap steps over time, with one panel per run. Returns None if no round was merged."""
+    """Plot the steps that each worker took between sending parameters and merging their average, over time.
+
+    There is one panel per run. Returns None if no round was merged.
+    """
     runs = [run for run in runs if any(run.contributed_rounds(w) for w in run.rounds)]
     if not runs:
         return None

@@ -29,7 +29,7 @@ def training_spans(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
 
 
 def in_flight_spans(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
-    """Yield an interval for each of a worker's contributions, from its snapshot until the aggregate arrived."""
+    """Yield an interval for each update that a worker sent, from copying its parameters until their average arrived."""
     for record in rounds:
         if record["snapshot_s"] is not None:
             details = {key: record[key] for key in ("kind", "steps", "local_steps", "overlap_steps", "merged_s")}

@@ -50,7 +50,7 @@ class BatchedSgd:
 
     Args:
         task: The workers' task.
-        flat_model: Flat view of `model`, which defines where each parameter is stored.
+        flat_model: Flat view of `model`, which defines at which offset each parameter is stored.
         model: A module of the task. Its parameters are not changed.
     """
 

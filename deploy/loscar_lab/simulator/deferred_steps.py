@@ -19,7 +19,7 @@ class DeferredStepRunner:
 
     Args:
         events: The simulation's event queue.
-        workers: All workers by slot. The simulation replaces the entries of dead workers.
+        workers: All workers by index. The simulation replaces the entries of dead workers.
         sgd: Computes the steps.
         on_step_end: Called with a worker at the end of a step for which an event was scheduled.
         skip_idle_boundaries: Whether to omit that event while the worker's session has nothing to do.
@@ -48,7 +48,7 @@ class DeferredStepRunner:
             self._events.call_at(end_s, partial(self._on_step_end, worker))
 
     def schedule_step_end_if_needed(self, worker: SimulatedWorker) -> None:
-        """Schedule an event for the end of the worker's current step if its session is no longer idle."""
+        """Schedule an event for the end of the worker's current step if the worker now has synchronization to do."""
         deferred = worker.deferred
         if deferred.first is None or not deferred.unscheduled or _is_idle(worker):
             return

@@ -27,7 +27,7 @@ class SimulatedNetwork:
         events: The simulation's event queue.
         server: The server's state machine.
         payload_scale: Factor by which the size of a message's values is multiplied on the link.
-        on_effects: Called with the server's effects after their messages have been sent.
+        on_effects: Called with the actions that the server requested, after their messages have been sent.
         on_delivery: Called with a worker after it has received a message.
         on_error: Called with a worker and the error with which the server closes its stream.
     """

@@ -84,12 +84,12 @@ class SimulationPlan:
 
     @property
     def sizes(self) -> TransferSizes:
-        """The size limits by which the server and the workers split the model into buckets and chunks."""
+        """The size limits by which the server and the workers split the model's values for averaging and sending."""
         return TransferSizes() if self.limits is None else self.limits.sizes
 
     @property
     def server_limits(self) -> ServerLimits:
-        """`limits`, or the simulation's defaults if it is None."""
+        """The server's limits and timeouts: those given in `limits`, or defaults that wait for all workers."""
         if self.limits is not None:
             return self.limits
         return ServerLimits(min_workers=self.workers, max_workers=self.workers, worker_timeout_s=60.0, heartbeat_s=2.0)
@@ -132,7 +132,7 @@ class GlobalModel:
 
 @dataclass(frozen=True, slots=True)
 class WorkerResults:
-    """The final state of the simulated workers. Each list is indexed by slot.
+    """The final state of the simulated workers. Each list has one entry per worker.
 
     Attributes:
         steps: Optimizer steps taken.
@@ -142,7 +142,7 @@ class WorkerResults:
         bytes_up, bytes_down: Payload bytes sent and received.
         wire_up, wire_down: Bytes sent and received on the link, including framing and heartbeats.
         vectors: The local model as float32: the parameters, followed by the buffers.
-        contributions: Number of contributions by outcome.
+        contributions: Number of updates that were sent, included in an average, deferred or are outstanding.
     """
 
     steps: list[int] = field(default_factory=list)
@@ -169,7 +169,7 @@ class SimulationResult:
         deaths: Number of workers that churn killed.
         global_model: The final global model. None if training never started.
         tuner: The auto-tuner, which holds the settings of the last training round.
-        lost_progress: The workers whose unsent progress is missing from the global model, with the reasons.
+        lost_progress: The workers whose unsent training is missing from the global model, with the reasons.
         batched_steps: Whether the workers' steps were batched.
         distances: (round, distance from the mean) for every merge, for methods that keep the workers apart.
     """
@@ -190,7 +190,7 @@ class SimulationResult:
 
     @property
     def contributions(self) -> dict[str, int]:
-        """Number of contributions of all workers, by outcome."""
+        """Number of updates of all workers that were sent, included in an average, deferred, or are outstanding."""
         totals: Counter[str] = Counter()
         for counts in self.per_worker.contributions:
             totals.update(counts)

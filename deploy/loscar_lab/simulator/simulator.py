@@ -131,7 +131,7 @@ class Simulation:
     # --- Setup ----------------------------------------------------------------------------------------------
 
     def _make_worker(self, index: int, predecessor: SimulatedWorker | None = None) -> SimulatedWorker:
-        """Create the worker for slot `index`. It inherits the link and byte counts of a dead `predecessor`."""
+        """Create worker number `index`. It inherits the link and byte counts of a crashed `predecessor`."""
         plan = self._plan
         incarnation = 0 if predecessor is None else predecessor.incarnation + 1
         model = plan.task.make_model(plan.config.seed)
@@ -265,7 +265,7 @@ class Simulation:
         self._on_step_boundary(worker)
 
     def _on_step_boundary(self, worker: SimulatedWorker) -> None:
-        """Merge the aggregates that have arrived and take a snapshot if one is due. Then start a step, or block."""
+        """Merge the averages that have arrived and send parameters if a round is due. Then start a step, or block."""
         session = worker.session
         if worker.waiting_since_s is not None:
             session.record_wait(self._events.now - worker.waiting_since_s)

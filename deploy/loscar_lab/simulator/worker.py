@@ -24,7 +24,7 @@ class SimulatedSync(ShardedSync):
         flat_model: The worker's model.
         engine: The worker's protocol state machine.
         send: Passes a message to the simulated server.
-        overrides: The worker's own settings for the sync schedule.
+        overrides: The worker's own settings for when it sends parameters and merges averages.
         clock: Returns the simulated time in seconds.
         call_later: Schedules a function after a delay in simulated seconds.
         call_soon: Schedules a function on the simulated I/O thread. It must preserve the order of calls.
@@ -60,7 +60,7 @@ class SimulatedSync(ShardedSync):
         self._send = send
 
     def receive(self, message: ServerMessage) -> Sequence[WorkerEffect]:
-        """Process a message from the server, and return the engine's effects."""
+        """Process a message from the server, and return the actions that the protocol state machine requested."""
         effects = self.engine.on_message(message)
         for effect in effects:
             if isinstance(effect, SendMessage):
@@ -78,7 +78,7 @@ class SimulatedSync(ShardedSync):
         return self.engine.make_heartbeat(timestamp_ns, replace(report, rtt_s=rtt_s))
 
     def try_join(self) -> bool:
-        """Start training if the initial model has arrived and the run has started. Return `has_joined`."""
+        """Start training if the initial model has arrived and the run has started. Return whether it is training."""
         run_started = self.mailbox.pending_round is not None or self.mailbox.run_end is not None
         if not self.has_joined and self.engine.initialized and run_started:
             self.start_training()
@@ -86,6 +86,6 @@ class SimulatedSync(ShardedSync):
         return self.has_joined
 
     def advance_until_trainable(self) -> bool:
-        """Do the merges and snapshots that are due, and return whether the worker may take its next step."""
+        """Merge averages and send parameters as far as is due, and return whether the worker may take its next step."""
         action, _ = self.advance()
         return action is TrainingAction.TRAIN and not self.finished

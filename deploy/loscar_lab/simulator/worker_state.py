@@ -49,11 +49,11 @@ class DeferredSteps:
 
 @dataclass(eq=False)
 class SimulatedWorker:
-    """One incarnation of a simulated worker.
+    """One simulated worker process. After a crash, a new instance replaces it.
 
     Attributes:
-        index: The worker's slot.
-        incarnation: Number of earlier workers in this slot.
+        index: The worker's index in the run.
+        incarnation: Number of earlier workers with this index.
         step_s: Virtual duration of one optimizer step.
         uplink: Channel to the server.
         downlink: Channel from the server.

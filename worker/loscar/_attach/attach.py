@@ -57,7 +57,7 @@ class RunFinishedExit(SystemExit):
 
 
 class AttachContext:
-    """The context manager that `loscar.attach` returns.
+    """The context manager of `loscar.attach`, which joins a run just before the first optimizer step in its block.
 
     Args:
         servers: The server addresses, or None to use the environment variable LOSCAR_JOIN.
@@ -149,7 +149,7 @@ class AttachContext:
         return True
 
     def _on_other_optimizer(self, optimizer: Optimizer, session: Session) -> None:
-        """Handle a step of an optimizer other than the one whose steps are counted.
+        """Handle a step of an optimizer other than the one whose steps count as the worker's training steps.
 
         An optimizer that shares parameters with the counted optimizer replaces it immediately. Any other optimizer is
         assumed to alternate with it, as in a GAN, and replaces it only after two steps in a row.

@@ -44,7 +44,7 @@ class _Assignment:
 
 
 class ServerAssignedSampler(Sampler[int]):
-    """Replaces a loader's `RandomSampler`.
+    """Replaces a loader's `RandomSampler` with the sample indices that the server assigns to this worker.
 
     A training pass has as many batches as before, wherever the run's epochs end, so that the library's own counts stay
     right. A pass without an optimizer step yields every sample once.
@@ -104,7 +104,10 @@ class ServerAssignedSampler(Sampler[int]):
             yield from islice(shuffled, self._batch_size - len(batch))
 
     def _assigned_indices(self, assignment: _Assignment, num_batches: int, num_untrained: int) -> Iterator[int]:
-        """Yield the indices of `num_batches` assigned batches, which follow `num_untrained` unassigned ones."""
+        """Yield the sample indices of `num_batches` batches that the server assigns to this worker.
+
+        `num_untrained` is the number of other batches that the loop has already fetched but not yet trained on.
+        """
         session = self._splitter.get_session()
         assert session is not None
         length = len(self.original_sampler.data_source)
@@ -114,7 +117,7 @@ class ServerAssignedSampler(Sampler[int]):
 
 
 class DataLoaderSplitter:
-    """Gives shuffled loaders an `ServerAssignedSampler`.
+    """Makes shuffled `DataLoader`s read the samples that the server assigns to this worker.
 
     Args:
         get_session: Returns the session, or None before the first optimizer step.
@@ -146,7 +149,10 @@ class DataLoaderSplitter:
 
     @contextmanager
     def reserve_dataset_name(self, length: int) -> Iterator[_Assignment]:
-        """Reserve the first assignment for datasets of this length that no other pass is reading."""
+        """Reserve the name and seed under which a loader asks the server for samples of a dataset of this length.
+
+        Loaders that are read at the same time get different names.
+        """
         candidates = self._assignments.setdefault(length, [])
         if all(candidate.in_use for candidate in candidates):
             suffix = f", loader {len(candidates) + 1}" if candidates else ""
@@ -159,7 +165,7 @@ class DataLoaderSplitter:
             assignment.in_use = False
 
     def install_sampler(self, loader: DataLoader[Any]) -> None:
-        """If this loader shuffles a dataset, let it read assigned samples from its next pass on."""
+        """If `loader` shuffles a dataset, make it read the samples that the server assigns, from its next pass on."""
         batches: Any = loader.batch_sampler
         sampler = getattr(batches, "sampler", None)
         if isinstance(sampler, ServerAssignedSampler):  # perhaps of an earlier run
@@ -170,7 +176,7 @@ class DataLoaderSplitter:
 
     @contextmanager
     def patch_data_loaders(self) -> Iterator[None]:
-        """Call `install_sampler` for every loader that is iterated with gradients enabled within this block."""
+        """Within this block, make shuffled loaders that are iterated with gradients read server-assigned samples."""
         original_iter = DataLoader.__iter__
 
         def patched_iter(loader: DataLoader[Any]) -> Any:
@@ -194,7 +200,7 @@ class DataLoaderSplitter:
             )
 
     def warn_if_unused(self) -> None:
-        """Log a warning if training has not read any assigned sample."""
+        """Log a warning if no loader has read any sample that the server assigned to this worker."""
         if not self.has_assigned:
             log.warning(
                 "the data is not split among the workers: in %d steps, no shuffled DataLoader was read both before and "

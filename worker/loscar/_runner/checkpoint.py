@@ -21,7 +21,7 @@ log = logging.getLogger("loscar.worker")
 
 
 class StatefulObserver(SyncObserver, Protocol):
-    """An observer, such as an audit log, whose records are saved in the worker's checkpoint."""
+    """An observer of the worker's uploads and merges, such as an audit log, whose records are saved in checkpoints."""
 
     def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the observer's records as of `session_state`, a `Session.state_dict` that was just created."""

@@ -9,7 +9,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.options import option
 
 MAX_PROTOCOL_SLOTS = 1 << 32
-"""Number of slots that the protocol can address. A server's own limit is --max-workers."""
+"""Number of worker indices that the protocol can address. A server's own limit is --max-workers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,9 @@
 """Passes the workers' local models to an evaluator process through memory-mapped files.
 
 After merging every `eval_every`-th round, each worker copies its model into its own file. Stragglers do not, because
-their rounds are numbered separately. The evaluator averages the snapshots of one round and tests the result. A file has
-two slots that are written alternately. Each slot has a header with the round, the elapsed time, the worker's step count
-and a CRC that reveals incomplete writes.
+their rounds are numbered separately. The evaluator averages the models of one round and tests the result. A file has
+two regions (slots) that are written alternately. Each has a header with the round, the elapsed time, the worker's
+step count and a CRC that reveals incomplete writes.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class EvalSnapshot:
 
 
 class EvalSnapshotWriter:
-    """Writes one worker's evaluation snapshots to a memory-mapped file.
+    """Writes copies of one worker's model to a memory-mapped file, from which an evaluator process reads them.
 
     Args:
         path: The file, which is replaced if it exists.
-        size: Number of values in a snapshot.
+        size: Number of parameter and buffer values in the model.
 
     Raises:
         OSError: If the file cannot be created or the disk is full.
@@ -62,7 +62,7 @@ class EvalSnapshotWriter:
         self._next_slot = 0
 
     def write(self, snapshot: EvalSnapshot) -> None:
-        """Overwrite the older of the two slots with `snapshot`."""
+        """Write a copy of the model to the file, replacing the older of the two copies that it holds."""
         slot = self._map[self._next_slot * self._slot_bytes :][: self._slot_bytes]
         self._next_slot = (self._next_slot + 1) % NUM_SNAPSHOTS_PER_FILE
         values = np.ascontiguousarray(snapshot.values, "<f4")
@@ -74,7 +74,7 @@ class EvalSnapshotWriter:
 
 
 def read_rounds(path: Path) -> dict[int, float]:
-    """Return the elapsed seconds of each round in a snapshot file, or an empty dict if it is unreadable."""
+    """Return the run time in seconds by round for the model copies in a worker's file, or {} if it is unreadable."""
     elapsed_by_round: dict[int, float] = {}
     try:
         size = path.stat().st_size
@@ -92,7 +92,7 @@ def read_rounds(path: Path) -> dict[int, float]:
 
 
 def read_round(path: Path, round_: int) -> EvalSnapshot | None:
-    """Return the snapshot of one round from a worker's file, or None if it is missing or incomplete."""
+    """Return the model that a worker wrote to its file after round `round_`, or None if it is missing or incomplete."""
     try:
         data = path.read_bytes()
     except OSError:

@@ -55,7 +55,7 @@ log = logging.getLogger("loscar.worker")
 MAX_STEP_DURATIONS = 8192
 
 FINISHED_RUN_CONNECT_TIMEOUT_S = 3.0
-"""Seconds that a worker whose run has finished tries to connect, in case a server has extended the run."""
+"""Seconds that a worker whose run has finished tries to connect, in case a server has raised the run's limit."""
 
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
 """Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
@@ -389,7 +389,7 @@ def _join(
 
 
 def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> BatchIterator:
-    """Create the iterator over this worker's partition, resuming from the checkpoint if it matches."""
+    """Create the iterator over this worker's part of the training data, resuming from the checkpoint if it matches."""
     slot = session.slot
     indices = partition(task.labels(), options.partition, options.num_partitions, slot, options.seed)
     # A worker that takes over a slot later must not repeat the data order of the slot's first worker.

@@ -19,7 +19,7 @@ log = logging.getLogger("loscar.worker")
 
 
 class AllReduce:
-    """One call: uploads a tensor in chunks and assembles the mean.
+    """One `Session.all_reduce` call, which uploads a tensor in chunks and receives its mean over the workers.
 
     Args:
         request: The fields that all chunks of the call share.

@@ -73,7 +73,7 @@ class Participant:
         return not self.closed and os.getpid() == self._pid
 
     def join(self) -> None:
-        """Connect, receive the initial model, and block until the run has started."""
+        """Connect to the servers, receive the initial model, and block until the run has started."""
         self.client.connect(WaitLogger(self.client).log_if_due)
         self._synchronize()  # With `local_steps=0`, the first snapshot is due before the first step.
 
@@ -99,7 +99,7 @@ class Participant:
         self._interrupted = True
 
     def _synchronize(self) -> None:
-        """Do the merges and snapshots that are due, and block while the sync schedule forbids the next step."""
+        """Merge received updates and copy out model values for open rounds, blocking until the next step is allowed."""
         while True:
             action, versions = self._advance()
             if action is TrainingAction.TRAIN or self._should_stop_waiting:
@@ -107,7 +107,11 @@ class Participant:
             self._wait(versions)
 
     def _advance(self) -> tuple[TrainingAction, MailboxVersions]:
-        """Call `ShardedSync.advance`, and reapply the weight constraints if it changed the model."""
+        """Do the synchronization that is due, without blocking, and reapply weight constraints if the model changed.
+
+        Returns:
+            Whether to train or to wait, and the change counters of the I/O thread's queues, to pass to `_wait`.
+        """
         model_versions = self._flat_model.versions
         result = self.client.advance()
         if self._flat_model.versions != model_versions:
@@ -115,7 +119,7 @@ class Participant:
         return result
 
     def _wait(self, versions: MailboxVersions) -> None:
-        """Block until a mailbox changes, for at most `WAIT_POLL_INTERVAL_S`."""
+        """Block until the I/O thread has queued work newer than `versions`, for at most `WAIT_POLL_INTERVAL_S`."""
         client = self.client
         timeout_s = min(WAIT_POLL_INTERVAL_S, max(0.0, self._deadline_s - time.monotonic()))
         client.record_wait(wait_for_change(versions, timeout_s))
@@ -245,7 +249,7 @@ class Participant:
         return self._wait_until_drained()
 
     def _wait_until_drained(self) -> bool:
-        """Take part in rounds until all local progress is sent. Return False after a timeout or an interrupt."""
+        """Take part in rounds until all local training has been sent. Return False after a timeout or an interrupt."""
         while True:
             _, versions = self._advance()
             drained = self.client.drained
@@ -271,7 +275,7 @@ class Participant:
         return client.finished
 
     def finish_or_drain(self) -> None:
-        """Wait for the end of the run if it has a set end. Otherwise, only send the remaining local progress."""
+        """Wait for the run's end if it has a round, time or step limit. Otherwise, only send the unsent training."""
         config = self.client.status.config
         if not self.is_open or self._interrupted or self.client.primary.drain_started or config is None:
             return

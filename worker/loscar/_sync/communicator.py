@@ -1,8 +1,9 @@
 """The I/O thread's side of model synchronization with one server.
 
-The I/O thread owns the protocol engine, and the training thread owns the model. This module turns the engine's effects
-into work that the training thread can do quickly, and turns the training thread's snapshots into messages. The
-training thread sees the engine only through the mailbox and the published `WorkerStatus`.
+The I/O thread owns the engine (the worker's protocol state machine), and the training thread owns the model. This
+module turns the actions that the engine requests (effects) into work that the training thread can do quickly, and
+turns the model values that the training thread copies (snapshots) into messages. The training thread sees the engine
+only through a locked queue (the mailbox) and the published `WorkerStatus`.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ EMPTY_SELECTION = PreparedSelection(0, ())
 EMPTY_ARRAY = np.empty(0, np.float32)
 
 MAX_UNMERGED_MODEL_FRACTION = 1 / 6
-"""Fraction of the model for which unmerged aggregates stay in memory, if the memory policy spills the rest to disk.
+"""Fraction of the model for which unmerged round results stay in memory, if the rest may be moved to disk.
 
 A worker that is as fast as the fastest one needs at most 1/8, so only a slow step or an evaluation causes spilling.
 """
@@ -123,12 +124,12 @@ class Communicator:
 
     @property
     def prefetch_requests(self) -> Mapping[RoundPlan, CopyRequest]:
-        """The coordinates that the training thread should copy after its current step, keyed by round plan."""
+        """The parameters that the training thread should copy after its current step, for each upcoming round."""
         prefetcher = self._prefetcher
         return {} if prefetcher is None else prefetcher.prefetch_requests
 
     def submit_snapshot(self, snapshot: ModelSnapshot) -> None:
-        """Hand a snapshot to the I/O thread, which encodes and sends it. Returns immediately."""
+        """Hand the model values copied for a round to the I/O thread, which encodes and sends them. Does not block."""
 
         def on_rejected() -> None:
             with self.mailbox.modify():
@@ -137,7 +138,7 @@ class Communicator:
         self._call_soon(lambda: self._contribute(snapshot, on_rejected))
 
     def submit_staged_snapshot(self, staged: StagedSnapshot) -> None:
-        """Hand the copies that `prefetch_requests` asked for to the I/O thread."""
+        """Hand the model values that were copied in advance, for rounds that may not be open yet, to the I/O thread."""
 
         def stage() -> None:
             if self._prefetcher is not None:
@@ -146,10 +147,11 @@ class Communicator:
         self._call_soon(stage)
 
     def enable_prefetch(self, sync_interval_s: float | None) -> None:
-        """Let the I/O thread contribute from prefetched copies, starting with the next round.
+        """From the next round on, send model values that were copied in advance, so no round waits for a step.
 
         Args:
-            sync_interval_s: Seconds from a round's opening to the contribution, or None for the server's value.
+            sync_interval_s: Seconds from a round's opening until the values are sent, or None for the server's
+                setting.
         """
         self._prefetcher = SnapshotPrefetcher(
             self._engine,
@@ -161,7 +163,7 @@ class Communicator:
         )
 
     def disable_prefetch(self) -> None:
-        """Let the training thread take the snapshots again, including the snapshot for the open round."""
+        """Stop sending model values copied in advance, and let the training thread copy them for each open round."""
 
         def stop() -> None:
             prefetcher, self._prefetcher = self._prefetcher, None
@@ -180,7 +182,7 @@ class Communicator:
             self._call_soon(stop)
 
     def send_ready_message(self) -> None:
-        """Notify the server that rounds may now wait for this worker."""
+        """Notify the server that this worker can start training, so that rounds may wait for its updates."""
         self._call_soon(lambda: self._send(self._engine.send_ready_message()))
 
     def stop_run(self, reason: str) -> None:
@@ -188,21 +190,22 @@ class Communicator:
         self._call_soon(lambda: self._send(self._engine.request_stop(reason)))
 
     def free_global_model(self) -> None:
-        """Free the engine's replica of the global model. Call this only after the connection has closed."""
+        """Free this worker's copy of the global model. Call this only after the connection has closed."""
         self._engine.release_anchor()
 
     # --- Called on the I/O thread ---------------------------------------------------------------------------
 
     def publish_status(self) -> WorkerStatus:
-        """Replace `status` with the engine's current state, and return it."""
+        """Copy the protocol state machine's current state into `status`, which other threads read, and return it."""
         self.status = make_status(self._engine)
         return self.status
 
     def deliver_to_training_thread(self, effects: Sequence[WorkerEffect]) -> None:
-        """Publish the engine's status, and queue the effects of one message for the training thread.
+        """Publish the protocol state, and queue the work that one server message causes for the training thread.
 
-        The effects are queued atomically: the training thread must not see an open round before the update that the
-        round builds on, or the last update without the end of the run.
+        `effects` are the actions that the protocol state machine requests. They are queued atomically: the training
+        thread must not see an open round before the update that the round builds on, or the last update without the
+        end of the run.
         """
         engine = self._engine
         if effects or engine.plan is not self.status.plan or engine.welcome is not self.status.welcome:
@@ -237,7 +240,7 @@ class Communicator:
             prefetcher.on_round_open(round_to_prefetch)
 
     def poll_host_copies(self) -> None:
-        """Run the callbacks whose copies have reached the host, and poll again later if any remain."""
+        """Run the callbacks whose GPU-to-host copies have completed, and poll again later if any remain."""
         while self._awaiting_copies:
             copies, callback = self._awaiting_copies[0]
             if not all(copy.is_ready for copy in copies):
@@ -256,7 +259,7 @@ class Communicator:
             self.mailbox.pending_round = pending
 
     def _contribute(self, snapshot: ModelSnapshot, on_rejected: Callable[[], None] = lambda: None) -> None:
-        """Encode and send a snapshot once it is on the host. Call `on_rejected` if its round has closed by then."""
+        """Send a round's copied model values once they reach the host. Call `on_rejected` if the round has ended."""
 
         def encode_and_send() -> None:
             engine = self._engine
@@ -288,7 +291,7 @@ class Communicator:
             self.poll_host_copies()
 
     def _prepare(self, effect: WorkerEffect) -> PreparedUpdate | PendingRound | InitializeModel | RunEnded | None:
-        """Convert an effect to a mailbox item, or return None if the training thread has nothing to do for it."""
+        """Convert an action of the protocol state machine into work for the training thread, if there is any."""
         model = self._flat_model
         now = self._clock()
         match effect:
@@ -362,7 +365,7 @@ class Communicator:
         return PreparedUpdate(update, now, selection, values, merge.keep, merge.distance, staged_snapshot=staged)
 
     def _compute_merge(self, aggregate: AggregateUpdate) -> Merge | None:
-        """Ask the run's method how an aggregate changes the model. Return None if the model does not change."""
+        """Ask the training method how a round's average changes the local model. None means no change."""
         new_anchor = aggregate.new_anchor
         if aggregate.plan.kind is RoundKind.FINAL:
             return Merge(new_anchor, keep=0.0)
@@ -391,10 +394,11 @@ class Communicator:
 
 
 class PendingUpdateCompactor:
-    """Limits the memory of the aggregates that pile up in a mailbox during a long step. Runs on the I/O thread.
+    """Limits the memory of the round results (aggregates) that queue up for the training thread during a long step.
 
-    Aggregates of the same coordinates are combined, so at most one sweep over the model is queued. If the memory policy
-    allows it, aggregates beyond `MAX_UNMERGED_MODEL_FRACTION` of the model are moved to memory-mapped files.
+    Aggregates of the same coordinates are combined, so at most one value per model parameter is queued. If the
+    worker's memory settings allow it, aggregates beyond `MAX_UNMERGED_MODEL_FRACTION` of the model are moved to
+    memory-mapped files. This class runs on the I/O thread.
     """
 
     def __init__(self, engine: WorkerStateMachine, mailbox: Mailbox) -> None:
@@ -403,10 +407,10 @@ class PendingUpdateCompactor:
         self._free_file_space = EMPTY_ARRAY  # Aggregates share a file, because each file holds a descriptor open.
 
     def compact(self, new: PreparedUpdate) -> PreparedUpdate:
-        """Return the update to queue in place of `new`. The caller must hold the mailbox's lock.
+        """Return a memory-saving equivalent of the update `new` to queue. The caller must hold the queue's lock.
 
-        If a queued aggregate has the same coordinates, its values move into the result. It stays in the queue without
-        values, so that its round is still reported.
+        If a queued round result changes the same coordinates, its values are added to the returned update. It stays
+        in the queue without values, so that its round is still reported.
         """
         if not _is_sweep_aggregate(new.update) or not new.selection.size:
             return new
@@ -450,7 +454,7 @@ class PendingUpdateCompactor:
 
 
 def make_status(engine: WorkerStateMachine) -> WorkerStatus:
-    """Copy the state that the training thread needs out of the engine."""
+    """Return an immutable copy of the protocol state that the training thread needs."""
     counts = engine.contribution_log
     return WorkerStatus(
         name=engine.name,

@@ -189,7 +189,7 @@ class Connection:
         servers: The addresses to try in turn. Any thread may replace them, which affects the next attempt.
         connected: Whether a server has accepted the worker on a stream that is still open.
         rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
-        download_progress: Received fraction of the snapshot or aggregate in transfer, as of the last heartbeat.
+        download_progress: Received fraction of the model or round result in transfer, as of the last heartbeat.
         data_cursors: The worker's data assignments, which the heartbeats report and refill.
     """
 
@@ -237,12 +237,12 @@ class Connection:
             self._send(replace(heartbeat, data=self.data_cursors.make_report(heartbeat.timestamp_ns)))
 
     def start_all_reduce(self, call: AllReduce) -> None:
-        """Start a call in place of any unfinished one. It is sent on every new stream until its reply has arrived."""
+        """Start an all-reduce, replacing any unfinished one. It is resent on reconnection until it has a reply."""
         self._all_reduce = call
         self._send_all_reduce_chunk()
 
     def _send_all_reduce_chunk(self) -> None:
-        """Queue one chunk of the call if the stream is idle, so that a large tensor does not delay the rounds."""
+        """Queue the all-reduce's next chunk if the stream is idle, so that a large tensor does not delay rounds."""
         if self._all_reduce is not None and self.connected and self.queued_bytes == 0:
             chunk = self._all_reduce.next_chunk(self.engine.message_bytes)
             if chunk is not None:
@@ -289,11 +289,11 @@ class Connection:
         """Stay connected, reconnecting as necessary, until `leave` is called.
 
         Args:
-            deliver: Called with the engine's effects for each message, and with no effects when a stream ends.
+            deliver: Called with the actions that each server message requires, and with none when a stream ends.
 
         Raises:
             ConnectError: If no server replied within `connect_timeout_s`.
-            RejectedError: If the server was full for all that time, or the requested slot is taken.
+            RejectedError: If the server was full for all that time, or the requested worker index is taken.
             ServerLostError: If no server was reachable within `server_timeout_s` of losing the connection.
             LoscarError: If the server rejected this worker permanently.
         """
@@ -367,7 +367,11 @@ class Connection:
             await channel.close()
 
     async def _connect(self, target: str) -> ChannelAndMetadata:
-        """Probe the other servers if necessary, and open a channel. Raises ConnectError if the worker leaves first."""
+        """Open a gRPC channel to `target`. Raises ConnectError if the worker leaves first.
+
+        A worker that has never sent an update first asks the servers at its other addresses how far they are in the
+        run.
+        """
 
         async def probe_and_connect() -> ChannelAndMetadata:
             must_probe = self.engine.has_never_contributed and len(self.servers) > 1
@@ -386,7 +390,7 @@ class Connection:
             leaving.cancel()
 
     async def _probe_other_servers(self, target: str) -> Position | None:
-        """Return the latest position of this run on any server but `target`, or None if a server is unreachable."""
+        """Return the run's latest term and round on any server but `target`, or None if a server is unreachable."""
         others = [self._probe_position(server) for server in self.servers if server != target]
         try:
             return max(await asyncio.wait_for(asyncio.gather(*others), PROBE_TIMEOUT_S))
@@ -457,7 +461,11 @@ class Connection:
         return False
 
     def _apply_effects(self, effects: Sequence[WorkerEffect]) -> bool:
-        """Handle and deliver the engine's effects. Return whether the server has ended the membership."""
+        """Carry out the actions that the protocol state machine requests, and pass them on to the training thread.
+
+        Returns:
+            Whether the server has ended this worker's membership in the run.
+        """
         for effect in effects:
             match effect:
                 case SendMessage(message):
@@ -534,9 +542,9 @@ def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
 
     Args:
         error: The error that ended the stream.
-        has_joined: Whether the worker was already a member of the run, and therefore holds a replica of its state.
+        has_joined: Whether the worker was already a member of the run, and therefore holds a copy of the global model.
     """
-    # If this server has an earlier term, the right one may be at another address (R4).
+    # If this server has an earlier term, the right one may be at another address (rule R4 in proto/SPEC.md).
     if error.retriable or isinstance(error, RoundMismatchError):
         return True
     # A server that was restarted with another run, model, token or certificate by mistake may be restarted correctly.

@@ -50,9 +50,9 @@ class JoinRequest:
         name: Name of the worker.
         secret: 16 random bytes with which the worker proves its identity when it reconnects.
         incarnation: Identifier of this worker process, derived from the secret.
-        slot: The requested slot, or None for any.
+        slot: The requested index of the worker in the run, or None for any.
         run_id: Identifier of the only run to join, or empty for any run.
-        seen_end_marker: End marker of a finished run that must not be joined again, or empty.
+        seen_end_marker: Identifies a run that this worker has seen finish and must not join again, or is empty.
     """
 
     name: str
@@ -64,7 +64,7 @@ class JoinRequest:
 
 
 class ConnectionRunner:
-    """Creates the engine, communicator and connection for one server, and runs them on the I/O thread.
+    """Creates the protocol state machine and the connection for one server, and runs them on the I/O thread.
 
     The training thread calls the public methods, which pass the work to the I/O thread.
 
@@ -74,7 +74,7 @@ class ConnectionRunner:
         flat_model: The part of the model that this server aggregates.
         options: Addresses, credentials and timeouts.
         make_report: Builds the report for a heartbeat. Called on the I/O thread.
-        condition: The lock of the mailbox.
+        condition: The lock of the queue from the I/O thread to the training thread.
         observer: Receives every contribution before it is sent.
         withhold_ready: Whether the server must not wait for this worker until `Communicator.send_ready_message`.
     """
@@ -127,7 +127,7 @@ class ConnectionRunner:
     def import_state(
         self, arrays: Mapping[str, NDArray[Any]], frozen_fingerprints: Sequence[Sequence[Any]], steps: int
     ) -> Floats:
-        """Load a saved state into the engine. Call this before `start`.
+        """Restore the protocol state, including the worker's copy of the global model. Call this before `start`.
 
         Args:
             arrays: A result of `export_state`.
@@ -153,10 +153,11 @@ class ConnectionRunner:
         return engine.anchor.buffers
 
     def start(self, same_member_as: WorkerStatus | None = None) -> None:
-        """Start connecting. From now on, only the I/O thread may use the engine.
+        """Start connecting. From now on, only the I/O thread may use the protocol state machine.
 
         Args:
-            same_member_as: If given, join only the run of this status, and ask for the same slot.
+            same_member_as: The worker's status at another shard's server. If given, join only the same run, and ask
+                for the same worker index.
         """
         if same_member_as is not None:
             engine = self._engine
@@ -170,7 +171,11 @@ class ConnectionRunner:
         self._call_soon(self.connection.send_heartbeat)
 
     def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
-        """Return the engine's state as named arrays, or None if the mailbox has changed since `mailbox_version`."""
+        """Return the protocol state as named arrays for a checkpoint.
+
+        Returns None if new work was queued for the training thread since the queue's change counter was
+        `mailbox_version`, because the state would then not match the model.
+        """
 
         def export() -> dict[str, NDArray[Any]] | None:
             self.communicator.poll_host_copies()  # Snapshots that were already taken belong to the state.

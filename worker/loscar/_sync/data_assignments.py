@@ -14,11 +14,11 @@ from loscar_core.errors import ConfigError
 
 
 class DataCursorTable:
-    """A worker's data cursors, one per dataset.
+    """Tracks, for each dataset, which samples the server has assigned to this worker and which it has trained on.
 
     Attributes:
         condition: Guards the cursors, and is notified when new assignments arrive.
-        by_name: The cursors, keyed by the name of their dataset.
+        by_name: The cursor that holds this state for each dataset, keyed by the dataset's name.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,11 @@ class DataCursorTable:
         self._pending_heartbeat_ns = 0  # Timestamp of the report that awaits its reply, or 0.
 
     def cursor_for_dataset(self, spec: DataAssignment, batch_size: int) -> DataCursor:
-        """Return the cursor for a dataset, creating it on first use. Raises ConfigError if the name is taken."""
+        """Return the tracker of a dataset's assigned samples, creating it on first use.
+
+        Raises:
+            ConfigError: If a different dataset has the same name.
+        """
         with self.condition:
             cursor = self.by_name.setdefault(spec.name, DataCursor(spec, batch_size))
         if cursor.spec != spec:
@@ -37,7 +41,7 @@ class DataCursorTable:
         return cursor
 
     def on_step(self) -> None:
-        """Notify the cursors of batch samplers that an optimizer step has consumed their oldest batches."""
+        """Record that an optimizer step has trained on the oldest outstanding batches of each batch sampler."""
         with self.condition:
             for cursor in self.by_name.values():
                 if not cursor.spec.is_itemized:
@@ -52,7 +56,7 @@ class DataCursorTable:
     # --- Called on the I/O thread ---------------------------------------------------------------------------
 
     def make_report(self, timestamp_ns: int) -> tuple[DataAssignment, ...]:
-        """Return the cursors' reports for a heartbeat, or nothing while an earlier report awaits its reply."""
+        """Return each dataset's sample usage for a heartbeat, or nothing while an earlier report awaits its reply."""
         with self.condition:
             if self._pending_heartbeat_ns or not self.by_name:
                 return ()
@@ -60,7 +64,7 @@ class DataCursorTable:
             return tuple(cursor.make_report() for cursor in self.by_name.values())
 
     def on_reply(self, timestamp_ns: int, replies: tuple[DataAssignment, ...]) -> bool:
-        """Store the assignments from a heartbeat reply, and return whether any cursor needs more samples at once."""
+        """Store the samples that a heartbeat reply assigns, and return whether any dataset needs more at once."""
         with self.condition:
             if timestamp_ns != self._pending_heartbeat_ns:
                 return False
@@ -71,7 +75,7 @@ class DataCursorTable:
             return any(cursor.should_request_samples() for cursor in self.by_name.values())
 
     def on_disconnect(self) -> None:
-        """Stop expecting a reply to the pending report."""
+        """Stop expecting a reply to the last report of used samples, because the stream has ended."""
         with self.condition:
             self._pending_heartbeat_ns = 0
             for cursor in self.by_name.values():

@@ -34,7 +34,7 @@ FOLLOWER_TIMEOUT = timedelta(days=365)
 """How long the other ranks wait for rank 0, which may itself be waiting for the run to start or end."""
 
 NUM_CHECKSUM_SAMPLES = 4096
-"""Approximate number of values per storage that are compared to check that all ranks have the same model."""
+"""Approximate number of values per flat parameter tensor compared to check that all ranks have the same model."""
 
 SHORT_MESSAGE_BYTES = 2048
 """Size of the fixed buffer in which small outcomes are broadcast."""
@@ -88,7 +88,7 @@ def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | 
 
 
 class _Outcome(NamedTuple):
-    """What rank 0 broadcasts after a call."""
+    """The result or error of a session call on rank 0, with the session's new state, as sent to the other ranks."""
 
     description: str
     error: LoscarError | None = None
@@ -158,11 +158,11 @@ class RankBroadcast:
         self._run_on_leader("join", join_as_leader)
 
     def call(self, description: str, function: Callable[[Participant], T]) -> T:
-        """Call `function` with rank 0's participant, and return its result or raise its error on every rank.
+        """Call `function` on rank 0, which alone talks to the server, and return or raise its result on every rank.
 
         Args:
             description: Name of the call. Ranks that pass a different name than rank 0 raise ConfigError.
-            function: The operation to execute.
+            function: The operation to execute. It receives the object through which rank 0 takes part in the run.
         """
 
         def call_as_leader() -> T:
@@ -204,7 +204,7 @@ class RankBroadcast:
             tensor /= len(self._ranks)
 
     def close(self) -> None:
-        """Give each parameter its own memory again, and reject further calls."""
+        """Move the parameters out of the shared flat tensors into separate allocations, and reject further calls."""
         if not self.closed:
             self._flat_model.unflatten()
         self.closed = True
@@ -229,7 +229,7 @@ class RankBroadcast:
         return result
 
     def _execute(self, description: str, function: Callable[[], object]) -> _Outcome:
-        """Call `function` on rank 0 and capture its outcome."""
+        """Call `function` on rank 0, and package its result or error and the session's state for the other ranks."""
         try:
             result = function()
         except LoscarError as error:
@@ -247,7 +247,7 @@ class RankBroadcast:
         return _Outcome(description, result=result, model_changed=model_changed, properties=properties)
 
     def _broadcast_outcome(self, outcome: _Outcome | None) -> _Outcome:
-        """Return rank 0's outcome on every rank. The other ranks pass None.
+        """Return the result or error of rank 0's call on every rank. The other ranks pass None.
 
         A small outcome, as after most steps, is sent in one fixed-size buffer, which is four times faster than
         `broadcast_object_list`.

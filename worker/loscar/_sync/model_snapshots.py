@@ -15,10 +15,10 @@ from loscar_core.worker.sync_schedule import SyncSchedule
 
 
 class SnapshotCopier:
-    """Takes snapshots of the model, for open rounds or in advance, and submits them to the I/O thread.
+    """Copies the parameters that a round averages (a snapshot) out of the model, and hands them to the I/O thread.
 
     Attributes:
-        capture_local_values: If set, this function is called before the snapshot for the final round.
+        capture_local_values: If set, this function is called to save the local model before the run's final round.
         last_local_values: The result of `capture_local_values`, or None if it was not called.
     """
 
@@ -39,9 +39,9 @@ class SnapshotCopier:
         self._saved_buffers = None
 
     def save_buffers(self) -> None:
-        """Keep the buffers of the last step for the next snapshot, because a merge is about to overwrite them.
+        """Save the model's buffers to send in the next round, before merging a round's result overwrites them.
 
-        If rounds are as frequent as steps, a merge precedes every snapshot. Without this copy, the running means of
+        If rounds are as frequent as steps, a merge precedes every upload. Without this copy, the running means of
         BatchNorm layers would then never leave the worker.
         """
         if self._has_fresh_buffers:
@@ -53,7 +53,7 @@ class SnapshotCopier:
         self._saved_buffers = None
 
     def take_snapshot(self, pending: PendingRound, schedule: SyncSchedule) -> None:
-        """Copy the coordinates of the open round and submit them."""
+        """Copy the buffers and the parameters that the open round averages, and hand them to the I/O thread."""
         is_first_final_round = pending.announcement.plan.kind.ends_training and self.last_local_values is None
         if is_first_final_round and self.capture_local_values is not None:
             self.last_local_values = self.capture_local_values()
@@ -69,7 +69,7 @@ class SnapshotCopier:
         self._communicator.submit_snapshot(snapshot)
 
     def prefetch(self, time_slice_s: float, schedule: SyncSchedule, *, is_merging: bool) -> None:
-        """Start or continue copying the coordinates that the I/O thread has requested in advance.
+        """Start or continue copying the parameters that the I/O thread has requested for upcoming rounds.
 
         Args:
             time_slice_s: Seconds after which copying pauses until the next call.
@@ -92,7 +92,7 @@ class SnapshotCopier:
     def _copy_incrementally(
         self, requests: Mapping[RoundPlan, CopyRequest], num_merged: int, schedule: SyncSchedule
     ) -> Iterator[None]:
-        """Copy the requested coordinates and submit them. Yield whenever the training loop should take a step.
+        """Copy the parameters of upcoming rounds for the I/O thread. Yield whenever the loop should take a step.
 
         A single request may be spread over several steps, because each coordinate is averaged independently. Several
         requests are copied without yielding, and those that do not fit into the time slice are skipped.
@@ -121,7 +121,7 @@ class SnapshotCopier:
         self._communicator.submit_staged_snapshot(staged)
 
     def _take_buffers(self) -> HostCopy:
-        """Return a copy of the buffers as the last step left them."""
+        """Return a host copy of the model's buffers as the last optimizer step left them."""
         buffers = self._saved_buffers or self._flat_model.copy_buffers()
         self.discard_buffers()
         return buffers

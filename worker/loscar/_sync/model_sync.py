@@ -1,7 +1,8 @@
 """The training thread's side of model synchronization with one server.
 
-Between two optimizer steps, `ModelSync` merges the updates from its mailbox into the model and takes the snapshots that
-the sync schedule calls for. It never blocks: it returns `Action.WAIT`, and its caller waits.
+Between two optimizer steps, `ModelSync` merges the updates that the I/O thread has queued into the model, and copies
+the parameters that the open round averages (a snapshot) when that is due. It never blocks: it returns
+`TrainingAction.WAIT`, and its caller waits.
 """
 
 from __future__ import annotations
@@ -49,12 +50,12 @@ MERGE_BUDGET_STEP_FRACTION = 0.05
 
 @dataclass(frozen=True, slots=True)
 class SyncScheduleOverrides:
-    """A worker's own settings for its sync schedule. A value of None means that the server's setting applies.
+    """A worker's own settings for when it uploads parameters and merges the average. None means the server's.
 
     Attributes:
-        local_steps: Steps between a merge and the next snapshot, or "auto" to wait for `sync_interval_s` instead.
-        sync_interval_s: Seconds between a merge and the next snapshot if `local_steps` is "auto".
-        overlap_steps: Steps between a snapshot and its merge, or "auto" to merge as soon as the aggregate arrives.
+        local_steps: Steps between a merge and the next upload, or "auto" to wait for `sync_interval_s` instead.
+        sync_interval_s: Seconds between a merge and the next upload if `local_steps` is "auto".
+        overlap_steps: Steps between an upload and its merge, or "auto" to merge as soon as the average arrives.
     """
 
     local_steps: int | str | None = None
@@ -78,7 +79,10 @@ class MergeTimeBudget:
         self._clock = clock
 
     def budget_s(self, schedule: SyncSchedule) -> float:
-        """Return the length of a time slice. It is unlimited in the final round and with fixed overlap steps."""
+        """Return the seconds for which merging may delay the next optimizer step.
+
+        There is no limit in the run's final round, or if `schedule` fixes the number of steps before each merge.
+        """
         if not self.enabled or schedule.overlap_steps is not None or schedule.in_final_round:
             return math.inf
         return max(MIN_MERGE_TIME_BUDGET_S, MERGE_BUDGET_STEP_FRACTION * (self._clock() - self.step_started_s))
@@ -88,7 +92,7 @@ class MergeTimeBudget:
 
 
 class UnsentProgressTracker:
-    """Tracks which coordinates still hold unsent progress after a worker has taken its last step.
+    """Tracks which parameters hold local training that no round has averaged yet, after a worker's last step.
 
     Attributes:
         leave_when_drained: Whether the worker stops taking part in rounds once everything is sent.
@@ -107,18 +111,18 @@ class UnsentProgressTracker:
         self._in_flight = indexer
 
     def on_snapshot_resolved(self, aggregate: AggregateUpdate | None) -> None:
-        """Mark the coordinates of the last snapshot as sent if `aggregate` includes the complete contribution."""
+        """Mark the parameters that were uploaded last as sent, if the round's average includes the complete upload."""
         if self._in_flight is not None and aggregate is not None and aggregate.fully_included:
             self._unsent[self._in_flight if aggregate.covered_indexer is None else aggregate.covered_indexer] = False
         self._in_flight = None
 
     def mark_unsent(self, indexer: Indexer | None) -> None:
-        """Mark the given coordinates, or all of them for None, as holding unsent progress again."""
+        """Mark the coordinates in `indexer`, or all for None, as holding local training that must still be sent."""
         self._unsent[slice(None) if indexer is None else indexer] = True
 
 
 class ModelSync:
-    """Merges one server's updates into the model, and takes the snapshots for that server's rounds.
+    """Merges one server's updates into the model, and copies out the parameters that its rounds average.
 
     Args:
         flat_model: The part of the model that this server aggregates.
@@ -129,7 +133,7 @@ class ModelSync:
     Attributes:
         round: Number of the last round that was merged into the model, or 0 before the first.
         finished: Whether the server has ended the run and all updates are merged.
-        run_end: The effect that ended the run, which holds the final model if there is one.
+        run_end: The notification of the run's end, which holds the final model if there is one.
     """
 
     def __init__(
@@ -151,7 +155,7 @@ class ModelSync:
 
     @property
     def in_final_round(self) -> bool:
-        """Whether the worker has contributed to the final round and waits for its aggregate."""
+        """Whether the worker has sent its parameters for the run's final round and waits for their average."""
         return self._schedule.in_final_round
 
     @property
@@ -160,7 +164,7 @@ class ModelSync:
 
     @property
     def drained(self) -> bool:
-        """Whether rounds have included all local progress since `start_drain`, or the run has finished."""
+        """Whether the worker has stopped and rounds have averaged all of its training, or the run has finished."""
         return self.finished or (self._drain is not None and self._drain.is_drained)
 
     @property
@@ -170,14 +174,18 @@ class ModelSync:
 
     @property
     def is_idle(self) -> bool:
-        """Whether `advance` has nothing to do until the I/O thread delivers something, however many steps are taken."""
+        """Whether there is no synchronization work, however many steps are taken, until the I/O thread queues some."""
         has_work = self._merge_in_progress is not None or bool(self.communicator.prefetch_requests)
         return self._schedule.is_automatic and self.mailbox.is_empty and not has_work
 
     # --- Start and end --------------------------------------------------------------------------------------
 
     def start_training(self, overrides: SyncScheduleOverrides) -> None:
-        """Start the sync schedule. Raises ConfigError if the run's method is unknown or forbids the overrides."""
+        """Decide when to upload and merge, from the server's settings and the worker's `overrides` of them.
+
+        Raises:
+            ConfigError: If the run's training method is unknown or forbids the overrides.
+        """
         config = self.communicator.status.config
         assert config is not None
         check_sync_overrides(self.communicator.method, overrides)
@@ -188,15 +196,15 @@ class ModelSync:
             self.communicator.enable_prefetch(overrides.sync_interval_s)
 
     def stop_stepping(self) -> None:
-        """Contribute to every further round immediately, because the worker takes no more steps."""
+        """Send parameters for every further round as soon as it opens, because the worker takes no more steps."""
         self._schedule.drain()
         self.communicator.disable_prefetch()
 
     def start_drain(self, *, leave_when_drained: bool) -> None:
-        """Stop stepping, and contribute the remaining local progress over the following rounds.
+        """Stop training, and send the local training that has not been averaged yet over the following rounds.
 
         Args:
-            leave_when_drained: Whether to stop taking part once all progress is sent. Pass False if the worker stays
+            leave_when_drained: Whether to stop taking part once everything is sent. Pass False if the worker stays
                 connected, because rounds would wait for it.
         """
         self.stop_stepping()
@@ -224,11 +232,11 @@ class ModelSync:
         self.copier.on_step()
 
     def advance(self) -> tuple[TrainingAction, int]:
-        """Merge the updates and take the snapshots that are due before the next step.
+        """Merge received updates and copy out parameters for the open round, as far as is due before the next step.
 
         Returns:
-            An action and a mailbox version. The action is TRAIN if the next step may be taken or the run has finished.
-            It is WAIT if the caller must first wait until the mailbox is newer than the returned version.
+            An action, and the change counter of the I/O thread's queue. The action is TRAIN if the next step may be
+                taken or the run has finished. It is WAIT if the caller must first wait until that counter increases.
         """
         mailbox = self.mailbox
         schedule = self._schedule
@@ -275,7 +283,7 @@ class ModelSync:
         return TrainingAction.TRAIN, mailbox.version
 
     def continue_merge(self, deadline_s: float = math.inf) -> bool:
-        """Run the merge in progress until `deadline_s`, for at least one block, and return whether it is complete."""
+        """Continue applying a partially merged update until about `deadline_s`, and return whether it is complete."""
         # Clear the attribute first, because a callback at the end of the merge may call this method again.
         merge, self._merge_in_progress = self._merge_in_progress, None
         if merge is None:
@@ -287,7 +295,7 @@ class ModelSync:
         return True
 
     def merge_pending(self) -> int:
-        """Merge all waiting updates regardless of the schedule, and return the version of the emptied mailbox."""
+        """Merge all queued updates into the model, even if not yet due, and return the queue's change counter."""
         while True:
             self.continue_merge()
             with self.mailbox.condition:
@@ -306,7 +314,7 @@ class ModelSync:
             self._drain.on_snapshot(pending.announcement.indexer)
 
     def _merge_next_update(self) -> Iterator[None]:
-        """Remove the oldest update from the mailbox and apply it. Yield whenever the loop should take a step."""
+        """Apply the oldest queued update to the model. Yield whenever the training loop should take a step."""
         clock = self._stats.clock
         started_s = clock()
         with self.mailbox.condition:
@@ -347,7 +355,7 @@ class ModelSync:
             self._finish_round(prepared, update, started_s)
 
     def _update_parameters(self, prepared: PreparedUpdate) -> Iterator[None]:
-        """Apply an update to the parameters. Yield whenever the time slice has run out."""
+        """Apply an update to the parameters. Yield whenever the time allowed between two steps has run out."""
         update = prepared.update
         model = self._flat_model
         if isinstance(update, CatchUpUpdate) and update.long_absence:
@@ -366,14 +374,14 @@ class ModelSync:
             model.shadow_weights.reset_to_model(model.storages)
 
     def _resolve_snapshot(self, round_number: int, aggregate: AggregateUpdate | None = None) -> bool:
-        """Record that all rounds up to `round_number` have ended. Return whether a snapshot was waiting for that."""
+        """Record that all rounds up to `round_number` have ended. Return whether an upload awaited their result."""
         was_in_flight = self._schedule.on_round_resolved(round_number, self._stats.clock())
         if was_in_flight and self._drain is not None:
             self._drain.on_snapshot_resolved(aggregate)
         return was_in_flight
 
     def _finish_round(self, prepared: PreparedUpdate, aggregate: AggregateUpdate, merge_started_s: float) -> None:
-        """Update the schedule after an aggregate was merged, and call the user's callbacks."""
+        """Update the step counts after a round's average was merged into the model, and call the user's callbacks."""
         has_snapshot = aggregate.contributed and self._resolve_snapshot(aggregate.plan.round, aggregate)
         staged = prepared.staged_snapshot
         if staged is not None:
@@ -412,7 +420,7 @@ def project_local_progress_after_catch_up(flat_model: FlatModel, catch_up: Prepa
 
 
 def check_sync_overrides(method: Method, overrides: SyncScheduleOverrides) -> None:
-    """Raise ConfigError if an override contradicts a setting that the method requires."""
+    """Raise ConfigError if the worker's own `local_steps` or `overlap_steps` differs from what `method` requires."""
     required = method.required_config()
     for name, value in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
         if value is not None and name in required and value != required[name]:
@@ -426,7 +434,11 @@ def make_sync_schedule(
     overlap_steps: int | None,
     now: float,
 ) -> SyncSchedule:
-    """Create a schedule from the server's settings and a worker's overrides. Raises ConfigError if it is invalid."""
+    """Create the schedule of uploads and merges from the server's settings and the worker's `overrides` of them.
+
+    Raises:
+        ConfigError: If a setting is invalid.
+    """
 
     def resolve(override: int | str | None, server_value: int | None, name: str) -> int | None:
         if override is None:

@@ -29,12 +29,12 @@ class SessionHooks:
 
 
 class RoundReporter:
-    """Remembers the timing of the latest snapshot, and reports it together with the round's merge.
+    """Reports each merged round to the user's callbacks, with the timing of its upload and its merge.
 
     Args:
         stats: The worker's step count, run time and waits.
         hooks: The callbacks to call.
-        server_index: Value of `RoundRecord.shard`.
+        server_index: Index of the model shard whose rounds are reported.
         reports_waits: Whether the records include the training thread's waits. Only one reporter of a session may.
     """
 
@@ -48,23 +48,23 @@ class RoundReporter:
         self._steps_at_staged_snapshot = 0
 
     def record_snapshot(self, local_steps: int) -> None:
-        """Record that a snapshot was taken just now, `local_steps` steps after the previous merge."""
+        """Record that parameters were just copied for a round, `local_steps` steps after the previous merge."""
         self._local_steps = local_steps
         self._snapshot_s = self._stats.elapsed_s
 
     def record_staged_snapshot(self, staged: StagedSnapshot) -> None:
-        """Record that the round being merged used a prefetched snapshot."""
+        """Record the time and step count at which the parameters for the round being merged were copied in advance."""
         self._snapshot_s = staged.elapsed_s
         self._local_steps = max(0, staged.steps - self._steps_at_staged_snapshot)
         self._steps_at_staged_snapshot = staged.steps
 
     def report(self, merged: PreparedUpdate, status: WorkerStatus, overlap_steps: int | None, merge_s: float) -> None:
-        """Call the callbacks for an aggregate that was just merged.
+        """Call the user's callbacks for a round whose average was just merged into the model.
 
         Args:
-            merged: The aggregate.
+            merged: The round's update.
             status: The current protocol state.
-            overlap_steps: Steps between the snapshot and the merge, or None if the worker took no snapshot.
+            overlap_steps: Steps between copying the parameters and the merge, or None if the worker copied none.
             merge_s: Seconds for which the merge blocked the training thread.
         """
         aggregate = merged.update

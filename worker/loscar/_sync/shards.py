@@ -1,8 +1,8 @@
 """Presents the servers of a run as one, when the model is split into shards with one server each.
 
-Every shard has its own rounds, `ModelSync` and connection. Shard 0 is the primary: its server assigns the slot,
-splits the data, runs all-reduces, and decides when the run ends. A run with one server has a single shard. This module
-runs in the training thread.
+Every shard has its own rounds, `ModelSync` and connection. Shard 0 is the primary: its server assigns the worker's
+index, splits the data, runs all-reduces, and decides when the run ends. A run with one server has a single shard.
+This module runs in the training thread.
 """
 
 from __future__ import annotations
@@ -116,11 +116,12 @@ class ShardedSync:
         self.stats.record_wait(waited_s)
 
     def advance(self) -> tuple[TrainingAction, MailboxVersions]:
-        """Merge the updates and take the snapshots that are due before the next step, on all shards.
+        """Merge received updates and copy out parameters for open rounds, as far as is due before the next step.
 
         Returns:
-            An action and the mailbox versions. The action is TRAIN if the next step may be taken or the run has
-            finished. It is WAIT if the caller must first wait until one of the mailboxes changes.
+            An action, and each shard's queue from the I/O thread with its change counter. The action is TRAIN if the
+                next step may be taken or the run has finished. It is WAIT if the caller must first wait until a
+                queue changes.
         """
         primary = self.primary
         action, version = primary.advance()
@@ -135,7 +136,7 @@ class ShardedSync:
         if not primary.finished or self.finished:
             return action, versions
         unfinished = [sync for sync in self._secondaries if not sync.finished]
-        for sync in unfinished:  # Repeat the request, because a restarted server may have lost it (R16).
+        for sync in unfinished:  # Repeat the request, because a restarted server may have lost it.
             sync.communicator.stop_run("the run is over at shard 0")
         if unfinished:
             return TrainingAction.WAIT, versions
@@ -151,7 +152,7 @@ class ShardedSync:
             sync.time_slicer.enabled = False
 
     def start_drain(self, *, leave_when_drained: bool) -> None:
-        """Stop stepping, and contribute the remaining local progress over the following rounds.
+        """Stop training, and send the local training that has not been averaged yet over the following rounds.
 
         Args:
             leave_when_drained: Whether the worker leaves afterward. With several shards it takes part in all rounds
@@ -162,7 +163,7 @@ class ShardedSync:
 
     @property
     def drained(self) -> bool:
-        """Whether rounds have included all local progress since `start_drain`, or the run has finished."""
+        """Whether the worker has stopped and rounds have averaged all of its training, or the run has finished."""
         return all(sync.drained for sync in self.model_syncs)
 
     @property
@@ -379,7 +380,7 @@ class ShardedClient(ShardedSync):
             )
 
     def disconnect(self, reason: LeaveReason, detail: str) -> None:
-        """Leave all servers, the primary last."""
+        """Leave the servers of all shards. Shard 0, whose server decides when the run ends, is left last."""
         for runner in reversed(self._runners):
             # `Session.step` has already reported a failure of the I/O side. Closing must not hide that error.
             with contextlib.suppress(Exception):

@@ -38,9 +38,9 @@ def can_prefetch(plan: RoundPlan) -> bool:
 
 @lru_cache(maxsize=64)
 def canonical_round_plan(plan: RoundPlan, num_parameters: int, rounds_ahead: int = 0) -> RoundPlan:
-    """Return the plan of the round in the first sweep that selects the same coordinates as `plan.round + rounds_ahead`.
+    """Return the description of the earliest round that selects the same coordinates as `plan.round + rounds_ahead`.
 
-    The result serves as a key that is equal for all rounds with the same coordinates.
+    Rounds cycle through the model, so the result serves as a key for all rounds with the same coordinates.
     """
     round_in_sweep = (plan.round + rounds_ahead - 1) % rounds_to_cover_model(num_parameters, plan.count) + 1
     return replace(plan, round=round_in_sweep, kind=RoundKind.TRAIN)
@@ -69,27 +69,30 @@ class RoundRateEstimator:
         return 0 if self._rounds_per_step < MIN_ROUNDS_PER_STEP_TO_PREFETCH else int(self._rounds_per_step) + 2
 
     def snapshot_timeout_s(self, steps_per_copy: int) -> float:
-        """Return how long an open round may wait for a copy. If rounds are frequent, it does not wait at all."""
+        """Return how long an open round may wait for a copy of the parameters that takes `steps_per_copy` steps.
+
+        The result is 0 if rounds are frequent compared to optimizer steps.
+        """
         if self._rounds_per_step >= MIN_ROUNDS_PER_STEP_TO_PREFETCH:
             return 0.0
         return max(MIN_SNAPSHOT_TIMEOUT_S, (1 + steps_per_copy) * self._step_s)
 
 
 class SnapshotPrefetcher:
-    """Decides which coordinates the training thread copies in advance, and contributes them when their round opens.
+    """Decides which parameters the training thread copies in advance, and sends them when their round opens.
 
     Args:
         engine: The worker's protocol state machine.
-        flat_model: The model, which is used only to prepare selections.
-        contribute: Sends a snapshot.
-        defer_to_training_thread: Passes on a round that cannot use prefetched values.
+        flat_model: The model, which is used only to prepare indices.
+        contribute: Sends the copied values for a round.
+        defer_to_training_thread: Passes on a round that cannot use values copied in advance.
         call_later: Schedules a function after a delay in seconds.
-        sync_interval_s: Seconds from a round's opening to the contribution, or None for the server's value.
+        sync_interval_s: Seconds from a round's opening until the values are sent, or None for the server's setting.
 
     Attributes:
         prefetch_requests: The coordinates to copy after the current step. Replaced, never modified, because the
             training thread reads it.
-        used_snapshots: For each recent round number, the staged snapshot that was contributed, without its values.
+        used_snapshots: For each recent round number, the step counts and time of the copy that was sent.
     """
 
     def __init__(
@@ -122,7 +125,7 @@ class SnapshotPrefetcher:
         return self._engine.layout.num_parameters
 
     def prepare_selection(self, plan: RoundPlan, indices: Indexer | None = None) -> PreparedSelection:
-        """Return the cached selection for a round's coordinates. Pass `indices` if they are already known."""
+        """Return the cached tensor indices of the coordinates that a round averages. Pass `indices` if known."""
         plan = canonical_round_plan(plan, self._num_parameters)
         selection = self._selections.get(plan)
         if selection is None:
@@ -136,7 +139,7 @@ class SnapshotPrefetcher:
         return selection
 
     def on_round_open(self, pending: PendingRound) -> None:
-        """Schedule the contribution to a new round: after the sync interval for a regular round, otherwise now."""
+        """Schedule the upload for a new round: after the sync interval for an ordinary round, otherwise now."""
         self._open_round = pending
         delay_s = 0.0
         if pending.announcement.plan.kind.is_regular:
@@ -153,7 +156,7 @@ class SnapshotPrefetcher:
         return pending
 
     def on_update(self, sequence_number: int, update: ModelUpdate) -> None:
-        """Record that the staged copies lack a newly queued update, which also ends the open round.
+        """Record that the parameters copied in advance lack a newly queued update, which also ends the open round.
 
         Args:
             sequence_number: Total number of updates queued so far, including this one.
@@ -168,7 +171,7 @@ class SnapshotPrefetcher:
         self.cancel_round()
 
     def on_staged_snapshot(self, staged: StagedSnapshot) -> None:
-        """Store new copies from the training thread, and contribute from them if a round is waiting."""
+        """Store parameters that the training thread has copied in advance, and send them if a round is waiting."""
         previous, self._staged = self._staged, staged
         if previous is not None and staged.steps > previous.steps:
             self._rate.record_steps(staged.steps - previous.steps, staged.elapsed_s - previous.elapsed_s)
@@ -198,7 +201,7 @@ class SnapshotPrefetcher:
         self._call_later(self._rate.snapshot_timeout_s(steps_per_copy), lambda: self._on_timeout(announcement))
 
     def _on_timeout(self, announcement: RoundOpened) -> None:
-        """Send an empty contribution if the round still has no copy, so that a long step does not delay it."""
+        """Send an empty update if no parameters were copied in time, so that a long step does not delay the round."""
         if self._awaiting_copy is not announcement:
             return
         self._awaiting_copy = None
@@ -210,7 +213,7 @@ class SnapshotPrefetcher:
         self._contribute(ModelSnapshot(announcement, None, staged.buffers, 0, staged.overlap_steps, staged.steps))
 
     def _contribute_if_staged(self) -> None:
-        """Contribute to the waiting round if a usable copy of its coordinates is staged."""
+        """Send the parameters for the waiting round if an up-to-date copy of them was made in advance."""
         announcement = self._awaiting_copy
         staged = self._staged
         if announcement is None or staged is None:
@@ -232,7 +235,7 @@ class SnapshotPrefetcher:
         )
 
     def _request_copies(self, plan: RoundPlan) -> None:
-        """Request copies for the open round, if it needs one, and for the rounds expected during the next step."""
+        """Ask the training thread to copy the parameters of the open round, if still needed, and of upcoming rounds."""
         engine = self._engine
         num_parameters = self._num_parameters
         rounds_ahead = self._rate.rounds_to_prefetch

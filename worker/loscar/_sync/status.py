@@ -38,9 +38,9 @@ class WorkerStatus(NamedTuple):
         slot: Index that the server assigned to the worker, or -1 before the first welcome message.
         welcome: Latest welcome message of the server, or None before the first.
         config: Configuration of the run, or None while it is unknown.
-        position: Term and round of the last commit in the worker's replica of the global model.
+        position: Term and round of the last update in the worker's copy of the global model.
         last_round: Latest round of the run that the worker knows of. For a straggler, it can differ from `position`.
-        plan: Plan of the open round, or None if no round is open, for example while the server is unreachable.
+        plan: Describes the open round, or is None if no round is open, for example while the server is unreachable.
         elapsed_s: Run time at which the latest round opened. Negative before the run starts.
         global_steps: Largest step count of any worker, as last reported by the server.
         pending_workers: Number of workers that the start or the end of the run still waits for.

@@ -39,7 +39,7 @@ class CopyRequest:
 
 @dataclass(frozen=True, slots=True)
 class PendingRound:
-    """An open round that waits for a snapshot of the model."""
+    """An open round that waits for the training thread to copy the parameters that it averages."""
 
     announcement: RoundOpened
     request: CopyRequest
@@ -47,14 +47,14 @@ class PendingRound:
 
 @dataclass(frozen=True, slots=True)
 class ModelSnapshot:
-    """The values that the worker contributes to one round. A GPU may still be copying them to the host.
+    """The model values that the worker sends for one round. A GPU may still be copying them to the host.
 
     Attributes:
-        announcement: The effect that opened the round.
+        announcement: The notification that opened the round.
         values: The model's values at the round's coordinates, or None to contribute no progress.
         buffers: The model's buffers, or None to contribute those of the global model.
         local_steps: Optimizer steps since the previous merge.
-        overlap_steps: Steps between the previous contribution's snapshot and its merge.
+        overlap_steps: Steps between copying the previous round's values and merging its result.
         total_steps: Total number of optimizer steps taken.
     """
 
@@ -67,7 +67,7 @@ class ModelSnapshot:
 
     @property
     def host_copies(self) -> list[HostCopy]:
-        """The copies that must be complete before the snapshot can be encoded."""
+        """The GPU-to-host copies of parameters and buffers that must complete before these values can be sent."""
         return [copy for copy in (self.values, self.buffers) if copy is not None]
 
 
@@ -76,11 +76,11 @@ class StagedSnapshot:
     """Model values that were copied between two steps for rounds that may not be open yet.
 
     Attributes:
-        values: The copies, keyed by `canonical_round_plan`. An entry becomes None once it was contributed.
+        values: The copies, keyed by the earliest round with the same coordinates. An entry is None once it was sent.
         buffers: The model's buffers, float32.
         num_merged: Number of updates that the model had merged when copying began.
         steps: Total number of optimizer steps taken.
-        overlap_steps: Steps between the previous contribution's snapshot and its merge.
+        overlap_steps: Steps between copying the previous round's values and merging its result.
         elapsed_s: Run time at which copying finished.
         num_step_boundaries: Number of gaps between steps over which the copying was spread.
     """
@@ -101,17 +101,17 @@ class PreparedUpdate:
     It holds no other large arrays, because many updates can pile up during one long step.
 
     Attributes:
-        update: The engine's effect. Aggregates and catch-ups have their arrays removed, except after a long absence.
+        update: The protocol's description of the update, usually with its arrays removed.
         ready_s: Time at which the update was prepared, on the session's clock.
         selection: The coordinates that the update changes.
-        values: One flat host tensor per storage of the selection. The dtype is float32, or bfloat16 for an aggregate
-            if the memory policy stages values in bfloat16.
+        values: One host tensor for each group of the selection's indices. The dtype is float32, or bfloat16 for a
+            round's result if the worker saves memory.
         keep: Factor for the model's current values.
         distance: Distance between the model and the average after the merge, if the method reports it.
-        old_anchor: For a catch-up, the previous values of the global model. `values` then holds the new values, and
-            the model moves by the difference.
+        old_anchor: For a catch-up on missed rounds, the previous values of the global model. `values` then holds the
+            new values, and the model moves by the difference.
         dtypes: For a catch-up, the model's dtype for each tensor in `values`.
-        staged_snapshot: The prefetched copy from which this worker contributed to the round, if any.
+        staged_snapshot: The advance copy of the parameters that this worker sent for the round, if any.
     """
 
     update: ModelUpdate
@@ -125,9 +125,10 @@ class PreparedUpdate:
     staged_snapshot: StagedSnapshot | None = None
 
     def anchor_and_delta(self, indexer_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
-        """Return the old global values of one chunk of a catch-up, and their change, as float32 tensors.
+        """For a catch-up on missed rounds, return the global model's old values and their change, in float32.
 
-        The old and the new values are first rounded to the model's dtype.
+        The result covers the slice `chunk` of the update's tensor number `indexer_number`. The old and the new
+        values are first rounded to the model's dtype.
         """
         dtype = self.dtypes[indexer_number]
         old = round_to_dtype(self.old_anchor[indexer_number][chunk], dtype)
@@ -135,7 +136,7 @@ class PreparedUpdate:
         return old, new - old
 
     def apply_to(self, local_values: Tensor, indexer_number: int, chunk: slice) -> Tensor:
-        """Return the updated model values for the slice `chunk` of the tensor `values[indexer_number]`."""
+        """Return `local_values` with this update applied. They correspond to `self.values[indexer_number][chunk]`."""
         if self.old_anchor:
             _, values = self.anchor_and_delta(indexer_number, chunk)
         else:
@@ -155,10 +156,10 @@ class Mailbox:
     Attributes:
         updates: Updates to merge into the model, oldest first.
         num_delivered: Total number of updates that were ever queued.
-        pending_round: The round that waits for a snapshot, if any.
+        pending_round: The round that waits for a copy of the model's parameters, if any.
         initialized: Whether the model has received the initial values of the run.
         run_end: The end of the run, which takes effect once `updates` is empty.
-        rejected_round: Number of a round that closed before its snapshot could be sent.
+        rejected_round: Number of a round that closed before the worker's parameters could be sent.
         failure: The error that stopped the I/O side.
         version: Counter that increases whenever the I/O thread changes the mailbox.
     """
@@ -176,7 +177,7 @@ class Mailbox:
 
     @contextmanager
     def modify(self) -> Iterator[None]:
-        """Hold the lock while the I/O thread changes the mailbox, and then wake the training thread."""
+        """Hold the lock while the I/O thread changes the queued work, and then wake the training thread."""
         with self.condition:
             yield
             self.version += 1
@@ -190,7 +191,7 @@ class Mailbox:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the mailbox holds nothing for the training thread to act on."""
+        """Whether no update, open round, error or other event is queued for the training thread."""
         with self.condition:
             has_work = self.updates or self.pending_round or self.run_end or self.failure
             return not has_work and self.rejected_round is None
@@ -205,13 +206,13 @@ class Mailbox:
 
 
 MailboxVersions = Sequence[tuple[Mailbox, int]]
-"""Pairs of a mailbox and the version that the training thread last saw."""
+"""Pairs of a queue from the I/O thread and the value of its change counter that the training thread last saw."""
 
 
 def wait_for_change(versions: MailboxVersions, timeout_s: float) -> float:
-    """Block until any of the mailboxes changes or the timeout expires, and return the seconds waited.
+    """Block until the I/O thread changes one of the queues or the timeout expires, and return the seconds waited.
 
-    All mailboxes must share one condition.
+    `versions` pairs each queue with the last seen value of its change counter. All queues must share one condition.
     """
     started = time.monotonic()
     condition = versions[0][0].condition

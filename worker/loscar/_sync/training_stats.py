@@ -65,7 +65,7 @@ class ProgressEstimator:
         self._seen_at_s = 0.0  # Local time at which `_server_elapsed_s` was first seen.
 
     def estimate(self, steps: int) -> float | None:
-        """Return a fraction that never decreases until `reset`, or None if the run has no set end."""
+        """Return the completed fraction of the run, or None if it has no set end. It never decreases until `reset`."""
         status = self._get_status()
         if status.elapsed_s != self._server_elapsed_s:
             self._server_elapsed_s = status.elapsed_s
@@ -155,7 +155,7 @@ class TrainingStats:
         return self._progress.estimate(self.steps) if self._ended_s is None else 1.0
 
     def restart_progress(self) -> None:
-        """Let `progress` decrease once, because the run was rolled back or extended."""
+        """Let the run's completed fraction decrease once, because the run was rolled back or its limit was raised."""
         if self._progress is not None:
             self._progress.reset()
 

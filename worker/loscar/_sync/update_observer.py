@@ -10,10 +10,10 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 class SyncObserver(Protocol):
-    """Observes a worker. The worker waits until each method returns."""
+    """Callbacks for what a worker sends to the server and merges into its model. The worker waits for each call."""
 
     def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
-        """Called on the I/O thread after a contribution was encoded, and before any of it is sent."""
+        """Called on the I/O thread after the worker's update for a round was encoded, and before any of it is sent."""
 
     def before_merge(self, update: ModelUpdate) -> None:
         """Called in the training thread before an update is applied to the model.

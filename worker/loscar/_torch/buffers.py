@@ -49,7 +49,7 @@ class TensorRef:
         return value if value is not None and value.shape == self.spec.shape else None
 
     def assign(self, tensor: Tensor, values: Tensor) -> None:
-        """Overwrite `tensor`, the current value of this reference, with `values` of the same shape and device."""
+        """Overwrite `tensor`, which this reference points to, with `values` of the same shape and device."""
         if any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)):
             setattr(self.owner, self.key, values.to(tensor))  # An expanded tensor's elements share memory.
         else:
@@ -76,7 +76,10 @@ class BufferSync:
         self._warned = False
 
     def copy_to(self, add: Callable[[Tensor, slice], None]) -> None:
-        """Call `add(values, positions)` for each group of buffers, with a float32 vector on the group's device."""
+        """Pass all buffers to `add(values, positions)` as flat float32 tensors on their own devices.
+
+        `positions` is the slice that `values` occupies in the concatenation of all buffers.
+        """
         start = 0
         for group, digits in self._group_tensors(self._entries):
             flat = _concatenate(group, digits)
@@ -86,7 +89,7 @@ class BufferSync:
             start += flat.numel()
 
     def load(self, values: Floats, *, global_values: Floats | None = None, only_changed: bool = False) -> None:
-        """Write a vector into the buffers.
+        """Overwrite the model's buffers from one flat vector.
 
         Args:
             values: The new values; float32 of shape (size,).
@@ -116,9 +119,9 @@ class BufferSync:
     def _group_tensors(
         self, entries: Sequence[tuple[TensorRef, slice]]
     ) -> Iterator[tuple[list[tuple[TensorRef, Tensor]], int]]:
-        """Yield consecutive buffers with the same device and number of digits, together with that number.
+        """Group consecutive buffers by device and number of floats per element. Yield each group with that number.
 
-        A buffer that is missing or has changed its shape is replaced by a copy of its global value.
+        A buffer that is missing or has changed its shape is replaced by a copy of its value in the global model.
         """
         resolved = []
         for ref, span in entries:
@@ -174,7 +177,7 @@ def classify_tensors(
 
     Running statistics of normalization layers and `extra_buffers` are always synchronized, and come first. Other
     tensors are synchronized while a size budget lasts. They follow in ascending size, so that a change to a small
-    tensor does not touch the buckets of large ones. The order is the same on all workers.
+    tensor does not cause large ones to be sent. The order is the same on all workers.
 
     Args:
         module: The model.
@@ -249,5 +252,5 @@ def _dtype_name(tensor: Tensor) -> str:
 
 
 def make_tensor_spec(name: str, tensor: Tensor, *, saved: bool = True, fingerprint: Sequence[float] = ()) -> TensorSpec:
-    """Describe a tensor for a `Layout`. `saved` says whether the tensor belongs in a model file."""
+    """Return a tensor's name, shape and dtype as a spec. `saved` says whether the tensor belongs in a model file."""
     return TensorSpec(name, tuple(tensor.shape), _dtype_name(tensor), saved, tuple(fingerprint))

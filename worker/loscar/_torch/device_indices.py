@@ -1,4 +1,4 @@
-"""Computes the indices of a sweep selection on the model's device, which avoids copying them from the host."""
+"""Computes the coordinates that a round selects on the model's device, which avoids copying them from the host."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from loscar_core.selection.sweep import OFFSET_HASH_BITS, sweep_key
 
 
 def sweep_indices_on_device(device: torch.device, groups: range, length: int, seed: int, round_: int) -> Tensor:
-    """Return the indices of `loscar_core.selection.sweep.sweep_indices` as an int64 tensor on `device`.
+    """Return the coordinates that a round selects, as an int64 tensor on `device`.
+
+    Each round takes one pseudo-random coordinate from every group, so that `length` rounds (a sweep) cover all of
+    them. The result equals that of `loscar_core.selection.sweep.sweep_indices`.
 
     Args:
         device: The device that computes and holds the result.
-        groups: The groups of consecutive coordinates. One coordinate is selected from each group.
-        length: Number of coordinates in a group, which is also the number of rounds in a sweep.
+        groups: The numbers of the groups of consecutive coordinates.
+        length: Number of coordinates in a group.
         seed: The run's selection seed.
         round_: The round number.
     """

@@ -59,7 +59,7 @@ FLAT_STORAGE_DEVICE_TYPES = ("cpu", *GPU_DEVICE_TYPES)
 
 @dataclass(frozen=True, slots=True)
 class StorageMap:
-    """The mapping from a model's parameters and coordinates to its flat storages.
+    """The mapping from a model's parameters and coordinates to the flat tensors (storages) that hold them.
 
     A *span* is a range of consecutive coordinates that are also consecutive in one storage.
 
@@ -145,12 +145,12 @@ class FlatModel:
 
     @property
     def storage_offsets(self) -> tuple[tuple[int, int], ...]:
-        """For each parameter, the index of its storage and its offset in that storage."""
+        """For each parameter, the index of the flat tensor that holds it and its offset in that tensor."""
         return self._storage_map.storage_offsets
 
     @property
     def versions(self) -> list[int]:
-        """The storages' version counters. Writes by this class increase them, but optimizer steps do not."""
+        """The flat parameter tensors' version counters. Writes by this class increase them; optimizer steps do not."""
         return [storage._version for storage in self.storages]
 
     def unflatten(self) -> None:
@@ -167,7 +167,7 @@ class FlatModel:
                 view._storage_map = storage_map
 
     def shard_view(self, shard: Shard) -> FlatModel:
-        """Return a view of one shard's coordinates, renumbered from 0. The buffers belong to shard 0.
+        """Return a view of the coordinates that one server averages, renumbered from 0. The buffers belong to shard 0.
 
         Raises:
             ConfigError: If there are fewer coordinates than shards.
@@ -180,7 +180,7 @@ class FlatModel:
         return view
 
     def reattach_parameters(self) -> None:
-        """Move parameters that were reallocated, as by `p.data = ...`, back into their storages with their new values.
+        """Move reallocated parameters, as after `p.data = ...`, back into the flat tensors, keeping their new values.
 
         Raises:
             ModelChangedError: If a parameter has changed its size, dtype or device, as by `.to()` or `.half()`.
@@ -198,7 +198,7 @@ class FlatModel:
     # --- selections -----------------------------------------------------------------------------------------
 
     def select(self, indices: Indices | slice | None) -> PreparedSelection:
-        """Split a selection by storage, for use with `gather` and `update_values`.
+        """Convert coordinates of the model into indices of its flat tensors, for `gather` and `update_values`.
 
         Args:
             indices: An array of coordinates, a slice of coordinates, or None for all coordinates.
@@ -235,9 +235,9 @@ class FlatModel:
         return PreparedSelection(coordinates.size, tuple(indexers))
 
     def select_round(self, plan: RoundPlan, indices: Indices | slice, seed: int) -> PreparedSelection:
-        """Prepare the coordinates `indices` of the round `plan` like `select`.
+        """Convert `indices`, the coordinates that the round `plan` averages, into indices of the flat tensors.
 
-        If the model is one contiguous GPU storage, the GPU computes the indices of a sweep from `seed` itself, so that
+        If the model is one contiguous GPU tensor, the GPU computes pseudo-random indices from `seed` itself, so that
         they need not be copied to it.
         """
         on_gpu = self.is_single_flat_tensor and self.storages[0].device.type in GPU_DEVICE_TYPES
@@ -248,7 +248,7 @@ class FlatModel:
         return PreparedSelection(indices.size, ((0, sweep, None),))
 
     def _select_range(self, coordinates: range) -> PreparedSelection:
-        """Split a range of coordinates into one storage slice for each span that it overlaps."""
+        """Convert a range of the model's coordinates into slices of its flat tensors, skipping their padding."""
         spans = self._storage_map
         indexers: list[tuple[int, slice, slice]] = []
         first_span = int(np.searchsorted(spans.span_starts, coordinates.start, side="right")) - 1
@@ -265,7 +265,7 @@ class FlatModel:
 
     @property
     def is_single_flat_tensor(self) -> bool:
-        """Whether a single storage holds all coordinates in order, without padding."""
+        """Whether one flat tensor holds all trainable parameters in order, without padding."""
         return len(self._storage_map.span_storage) == 1
 
     def gather(
@@ -279,7 +279,7 @@ class FlatModel:
         Args:
             selection: The coordinates to copy.
             pool: Allocates the host memory.
-            anchor: Returns values to subtract at the given positions. The differences are then stored in bfloat16.
+            anchor: Returns global model values to subtract. If given, the differences are stored in bfloat16.
         """
         copy = HostCopy(selection.size, pool or ArrayPool(), anchor)
         for _ in self.gather_incrementally(selection, copy, lambda: False):
@@ -294,7 +294,7 @@ class FlatModel:
         Args:
             selection: The coordinates to copy.
             out: The destination.
-            should_pause: Returns whether to yield. It is called after every `TransferSizes.gather_block_size` coordinates.
+            should_pause: Returns whether to yield. It is called between two chunks.
         """
         self.reattach_parameters()
         for indexer_id, (storage_index, indexer, positions) in enumerate(selection.storage_indexers):
@@ -308,7 +308,7 @@ class FlatModel:
 
     @staticmethod
     def group_indices_by_flat_tensor(selection: PreparedSelection, values: Floats) -> list[Tensor]:
-        """Split a selection's float32 values into one tensor for each entry of `selection.storage_indexers`.
+        """Split the float32 values of the selected coordinates into one tensor per group of indices in `selection`.
 
         The tensors stay in host memory, because many merges can be pending and GPU memory is scarce.
         """
@@ -324,11 +324,11 @@ class FlatModel:
         return any(storage.dtype is torch.float64 for storage in self.storages)
 
     def read_chunks(self, selection: PreparedSelection) -> Iterator[tuple[Tensor, int, slice]]:
-        """Yield the selected values in chunks of `TransferSizes.merge_block_size` coordinates.
+        """Yield the model's values at the selected coordinates, in chunks of bounded size.
 
         Yields:
-            The float32 values on their device, the index of their entry in `selection.storage_indexers`, and their
-                positions within that entry.
+            The float32 values on their device, the number of their group of indices in `selection`, and their slice
+                of that group.
         """
         self.reattach_parameters()
         for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
@@ -337,11 +337,12 @@ class FlatModel:
                 yield read_at(storage, index_for_chunk(indexer, chunk, storage.device)).float(), indexer_id, chunk
 
     def update_values(self, selection: PreparedSelection, update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
-        """Replace the selected values by a function of them, and add the same change to the shadow weights.
+        """Replace the selected values by a function of them, and add the same change to optimizers' copies of them.
 
         Args:
             selection: The coordinates to update.
-            update_fn: Takes the three items that `read_chunks` yields, and returns the new values on any device.
+            update_fn: Takes a chunk's float32 values, the number of their group of indices in `selection`, and their
+                slice of that group. Returns the new values on any device.
         """
         for _ in self.update_incrementally(selection, update_fn, lambda: False):
             pass
@@ -352,13 +353,14 @@ class FlatModel:
         update_fn: Callable[[Tensor, int, slice], Tensor],
         should_pause: Callable[[], bool],
     ) -> Iterator[None]:
-        """Update values like `update_values`, yielding between chunks so that the caller can train in between.
+        """Replace the selected values by a function of them, yielding between chunks so that the caller can train.
 
         Args:
             selection: The coordinates to update.
-            update_fn: Takes the three items that `read_chunks` yields, and returns the new values on any device.
-            should_pause: Returns whether to yield. It is called after every `TransferSizes.merge_block_size` coordinates.
-                Resuming checks all parameters, which costs more than a chunk if there are hundreds.
+            update_fn: Takes a chunk's float32 values, the number of their group of indices in `selection`, and their
+                slice of that group. Returns the new values on any device.
+            should_pause: Returns whether to yield. It is called between two chunks. Resuming checks all parameters,
+                which costs more than a chunk if there are hundreds.
         """
         self.reattach_parameters()
         self.shadow_weights.find_shadow_weights(self.storages)
@@ -397,14 +399,14 @@ class FlatModel:
         self.update_values(self.select(None), lambda live, *_: live)
 
     def load_parameters(self, values: Floats) -> None:
-        """Overwrite all parameters and shadow weights with `values`, float32 of shape (num_parameters,)."""
+        """Overwrite all parameters, and optimizers' copies of them, with the flat float32 vector `values`."""
         selected = self.select(None)
         tensors = self.group_indices_by_flat_tensor(selected, values)
         self.update_values(selected, lambda live, index, chunk: copy_to_device(tensors[index][chunk], live.device))
         self.shadow_weights.reset_to_model(self.storages)
 
     def restore(self, vector: Floats | None, buffers: Floats) -> bool:
-        """Overwrite the parameters and buffers, even if the parameters have left their storages.
+        """Overwrite the parameters and buffers, even if the parameters were moved out of the flat tensors.
 
         Args:
             vector: The float32 parameters, or None to leave the parameters unchanged.
@@ -463,27 +465,33 @@ class FlatModel:
         return copy
 
     def load_buffers(self, values: Floats, *, global_values: Floats | None = None, only_changed: bool = False) -> None:
-        """Overwrite the synchronized buffers with `values`. `BufferSync.load` describes the options."""
+        """Overwrite the synchronized buffers with the flat float32 vector `values`.
+
+        Args:
+            values: The new values.
+            global_values: The global model's buffers, if `values` are local values that differ from them.
+            only_changed: Skip the buffers whose global value is the same as at the last call.
+        """
         self._buffer_sync.load(values, global_values=global_values, only_changed=only_changed)
 
     def broadcast_buffers(self, broadcast: Callable[[Tensor], None]) -> None:
-        """Overwrite the buffers through `broadcast`, which changes flat tensors of their values in place."""
+        """Pass the buffers as flat tensors to `broadcast`, which overwrites them in place, and store the results."""
         self._buffer_sync.broadcast(broadcast)
 
     def fingerprint_frozen_tensors(self) -> tuple[TensorSpec, ...]:
-        """Return the specs of the frozen tensors, with new fingerprints for the tensors that changed after joining."""
+        """Describe the frozen tensors, recomputing the numeric summary of any that changed after joining."""
         return fingerprint_tensors(self._frozen, self.layout.frozen)
 
 
 def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -> StorageMap:
-    """Move parameters into flat storages. GPU parameters go through the host, because a second copy may not fit.
+    """Move parameters into one flat tensor per device and dtype, through the host because GPU memory may be short.
 
     Args:
         parameters: The parameters to move.
-        separate: Give each parameter its own storage, without going through the host.
+        separate: Give each parameter its own tensor, without going through the host.
 
     Raises:
-        RuntimeError: If the storages cannot be allocated. The parameters then keep their values.
+        RuntimeError: If the tensors cannot be allocated. The parameters then keep their values.
     """
     keys: dict[tuple[torch.device, torch.dtype, int | None], int] = {}
     sizes: list[int] = []

@@ -30,7 +30,7 @@ MAX_FINGERPRINT_VALUE = 1e15
 
 
 def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:
-    """Return a spec with a fingerprint for each tensor, or for each component of a quantized or sparse tensor.
+    """Describe each tensor, or each part of a quantized or sparse one, with a few numbers that summarize its values.
 
     Args:
         frozen: The tensors to describe.
@@ -77,7 +77,7 @@ def _iter_dense(tensors: Sequence[tuple[str, Tensor | None]]) -> Iterator[tuple[
 
 
 def _fingerprint(tensor: Tensor, *, clean: bool = False) -> Tensor:
-    """Return a tensor's norm, projection and samples as one float32 vector on its device.
+    """Return a tensor's L2 norm, a pseudo-random projection and a few values, as a float32 vector on its device.
 
     Args:
         tensor: A dense tensor of any shape.
@@ -118,7 +118,7 @@ def _samples(tensor: Tensor) -> Tensor:
 
 @cache
 def _signs(device: torch.device) -> Tensor:
-    """Return the fixed pseudo-random vector of +1 and -1 on which rows are projected."""
+    """Return the fixed pseudo-random vector of +1 and -1 on which a tensor is projected to summarize its values."""
     mixed: NDArray[Any] = np.arange(FINGERPRINT_ROW_SIZE, dtype=np.uint64) * 0x9E3779B1 % 2**32
     mixed = (mixed ^ mixed >> 15) * 0x85EBCA77 % 2**32
     return torch.from_numpy(np.where(mixed >> 31, -1, 1).astype(np.float32)).to(device)

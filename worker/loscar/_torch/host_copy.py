@@ -63,7 +63,7 @@ class HostCopy:
         return (self._values if self._anchor is None else self._values.float()).numpy()
 
     def raw_values(self) -> Floats | BFloat16Bits:
-        """Return the vector as it is stored: float32, or the bits of bfloat16 if there is an anchor."""
+        """Return the vector as stored: float32 values, or the bits of bfloat16 differences from the global model."""
         if self._anchor is None:
             return self.values()
         self._finish_copies()

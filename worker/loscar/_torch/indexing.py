@@ -1,4 +1,4 @@
-"""Locates selected coordinates in a model's flat storages, and reads and writes their values in chunks."""
+"""Locates selected coordinates in a model's flat parameter tensors, and reads and writes their values in chunks."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ MAX_DEVICE_CHUNK_SIZE = 1 << 19
 
 @dataclass(frozen=True, slots=True)
 class SweepIndex:
-    """The indices of a sweep selection, in a form from which a GPU computes them on demand instead of storing them.
+    """The coordinates that a round selects, in a form from which a GPU computes them on demand.
 
     Attributes:
-        groups: The groups of consecutive coordinates. One coordinate is selected from each group.
+        groups: The groups of consecutive coordinates. One pseudo-random coordinate is selected from each group.
         length: Number of coordinates in a group.
         seed: The run's selection seed.
         round: The round number.
-        offset: Index in the storage of the first coordinate of group 0.
+        offset: Index in the flat parameter tensor of the first coordinate of group 0.
     """
 
     groups: range
@@ -48,12 +48,12 @@ StorageIndexer = StorageIndex | SweepIndex
 
 @dataclass(frozen=True, slots=True)
 class PreparedSelection:
-    """A selection of coordinates, split by storage in advance so that the training thread can index with it directly.
+    """Coordinates of the model, converted in advance into indices of the flat tensors that hold its parameters.
 
     Attributes:
         size: Number of selected coordinates.
-        storage_indexers: Tuples of a storage's index, the selected indices in that storage, and their positions in the
-            selection (None if they are the entire selection). Index tensors stay in host memory, because many
+        storage_indexers: Tuples of a flat tensor's number, the selected indices in that tensor, and their positions
+            in the selection (None if they are the entire selection). Index tensors stay in host memory, because many
             selections can be pending.
     """
 
@@ -69,7 +69,7 @@ def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
 
 
 def read_at(storage: Tensor, index: StorageIndex) -> Tensor:
-    """Return the storage's values at `index`, in its dtype. The result is a view if `index` is a slice."""
+    """Return the values of the flat tensor `storage` at `index`. The result is a view if `index` is a slice."""
     return storage[index] if isinstance(index, slice) else storage.index_select(0, index)
 
 
@@ -93,14 +93,14 @@ def _num_indices(indexer: StorageIndexer) -> int:
 
 
 def iter_index_chunks(storage: Tensor, indexer: StorageIndexer, max_chunk_size: int) -> Iterator[slice]:
-    """Yield slices that cover the positions of `indexer`, `max_chunk_size` at a time (possibly more on a GPU)."""
+    """Yield slices that split the indices in `indexer` into chunks of `max_chunk_size` (possibly larger on a GPU)."""
     size = _num_indices(indexer)
     step = max_chunk_size if storage.device.type == "cpu" else max(max_chunk_size, MAX_DEVICE_CHUNK_SIZE)
     return (slice(start, min(start + step, size)) for start in range(0, size, step))
 
 
 def index_for_chunk(indexer: StorageIndexer, chunk: slice, device: torch.device = CPU_DEVICE) -> StorageIndex:
-    """Return the storage indices at the positions `chunk` of `indexer`, as a slice or a tensor on `device`."""
+    """Return the part `chunk` of the indices that `indexer` describes, as a slice or a tensor on `device`."""
     match indexer:
         case SweepIndex(groups, length, seed, round_, offset):
             return sweep_indices_on_device(device, groups[chunk], length, seed, round_).add_(offset)

@@ -64,7 +64,10 @@ def model_metadata(model: nn.Module) -> dict[str, Any]:
 
 
 def _config_entries(prefix: str, config: Any, *, is_model_only: bool) -> Iterator[tuple[str, Any]]:
-    """Yield a configuration's fields. One that `is_model_only` holds no settings of the training."""
+    """Yield the name and value of each field of a model configuration that must be equal on all workers.
+
+    Unless `is_model_only` says that it holds no training settings, only known architecture fields are yielded.
+    """
     if hasattr(config, "to_dict") and hasattr(config, "model_type"):
         fields, is_model_only = config.to_dict(), True
     elif isinstance(config, Mapping):
@@ -119,7 +122,7 @@ def tokenizer_metadata(tokenizers: Iterable[Any]) -> dict[str, Any]:
 
 
 def encode_metadata(metadata: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
-    """Return the entries as bounded text, without those whose value is None.
+    """Convert model metadata into pairs of strings of limited length, omitting entries whose value is None.
 
     Raises:
         ConfigError: A key is not a string, or there are too many entries.

@@ -43,7 +43,7 @@ class ShadowWeights:
 
     Args:
         parameters: The model's trainable parameters.
-        storage_offsets: For each parameter, the index of its storage and its offset in that storage.
+        storage_offsets: For each parameter, the index of the flat tensor that holds it and its offset there.
     """
 
     def __init__(self, parameters: Sequence[Tensor], storage_offsets: Sequence[tuple[int, int]]) -> None:
@@ -63,7 +63,7 @@ class ShadowWeights:
         post_step_hook.add_listener(self._after_step)
 
     def close(self) -> None:
-        """Stop detecting optimizers and stop updating their shadow weights."""
+        """Stop detecting optimizers, and stop applying merges to their copies of the weights."""
         pre_step_hook.remove_listener(self._before_step)
         post_step_hook.remove_listener(self._after_step)
         self._flat.clear()
@@ -116,12 +116,12 @@ class ShadowWeights:
         return id(optimizer) in self._optimizers
 
     def find_shadow_weights(self, storages: Sequence[Tensor], *, wait: bool = False) -> None:
-        """Find shadow weights that are new or that an optimizer has reallocated. Call this before each merge.
+        """Find new or reallocated copies of the weights in optimizer states. Call this before each merge.
 
         Args:
-            storages: The model's flat storages.
-            wait: Whether to wait for a GPU to finish comparing new states with the parameters. Otherwise new shadow
-                weights may miss one merge.
+            storages: The flat tensors that hold the model's parameters.
+            wait: Whether to wait for a GPU to finish comparing new states with the parameters. Otherwise new copies
+                may miss one merge.
         """
         for optimizer_id, optimizer in self._optimizers.items():
             state_keys = tuple(next((optimizer.state[p] for p in self._parameters if p in optimizer.state), ()))
@@ -161,7 +161,7 @@ class ShadowWeights:
     def _move_to_flat(
         self, key: tuple[int, str], optimizer: Optimizer, indices: Sequence[int], storages: Sequence[Tensor]
     ) -> None:
-        """Replace the state tensors of the parameters at `indices` with views of flat tensors."""
+        """Move the optimizer state `key` of the parameters at `indices` into flat tensors shaped like `storages`."""
         for index in indices:
             parameter, (storage, start) = self._parameters[index], self._storage_offsets[index]
             state = optimizer.state[parameter]
@@ -174,16 +174,16 @@ class ShadowWeights:
                 state[key[1]] = view
 
     def for_storage(self, storage: int) -> Iterator[Tensor]:
-        """Yield the flat shadow tensors that correspond to the storage with this index."""
+        """Yield the optimizers' copies of the model's flat parameter tensor number `storage`."""
         return (flat[storage] for flat in self._flat.values())
 
     @property
     def tensors(self) -> list[Tensor]:
-        """All flat shadow tensors."""
+        """All flat tensors that hold optimizers' copies of the weights."""
         return [tensor for flat in self._flat.values() for tensor in flat]
 
     def reset_to_model(self, storages: Sequence[Tensor]) -> None:
-        """Overwrite all shadow weights with the model's current values."""
+        """Overwrite the optimizers' copies of the weights with the model's flat parameter tensors, `storages`."""
         for index, storage in enumerate(storages):
             for copy in self.for_storage(index):
                 copy.copy_(storage)

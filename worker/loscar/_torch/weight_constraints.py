@@ -118,7 +118,7 @@ class WeightConstraints:
         self._is_observing = False
 
     def start(self, project: Callable[[], object] | None, *, expects_session_step: bool) -> None:
-        """Use the user's projection, or else watch the loop until `close`.
+        """Start maintaining weight constraints with `project`, or without it, by watching how the loop clamps weights.
 
         Args:
             project: Restores the constraints in place.
@@ -131,13 +131,13 @@ class WeightConstraints:
             post_step_hook.add_listener(self._after_optimizer_step)
 
     def close(self) -> None:
-        """Stop watching the loop."""
+        """Stop watching the training loop for changes to the weights after optimizer steps."""
         pre_step_hook.remove_listener(self._before_optimizer_step)
         post_step_hook.remove_listener(self._after_optimizer_step)
         self._end_probe()
 
     def apply(self) -> None:
-        """Restore the constraints after LOSCAR has changed the weights."""
+        """Call the user's projection or reapply the loop's observed clamping, after LOSCAR has changed the weights."""
         with torch.no_grad():
             if self._project is not None:
                 self._project()

@@ -189,7 +189,7 @@ class LoscarCallback(TrainerCallback):
             self._global_model_scope.enter_context(self.session.global_model())
 
     def _finish(self) -> None:
-        """Wait for the end of the run, or drain if it has no fixed length.
+        """Wait for the end of the run, or if it has no fixed length, only send the worker's unsent training.
 
         This must happen before the trainer loads its best model, which would otherwise count as training progress.
         """

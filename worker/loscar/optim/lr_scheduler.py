@@ -32,7 +32,7 @@ def lr_scheduler(
     warmup_ratio: float = 0.05,
     min_lr_ratio: float = 0.1,
 ) -> LambdaLR:
-    """Create a scheduler with linear warmup and decay whose position is the progress of the run.
+    """Create a scheduler with linear warmup and decay that follows the completed fraction of the run.
 
     All workers therefore use the same learning rate, and a worker that joins late does not repeat the warmup. Call the
     scheduler's `step` after each optimizer step.

@@ -111,7 +111,7 @@ class MixVR(torch.optim.Optimizer):
 
     @torch.no_grad()
     def _update_iterates(self) -> None:
-        """Apply w ← w − η t d and x ← γ w + (1 − γ) x, and increment t."""
+        """Update the weights w and the model x by w ← w − η t d and x ← γ w + (1 − γ) x, and increment the step t."""
         group = self.param_groups[0]
         factor, gamma, _ = self._method.step_coefficients(group["t"])
         for x, state in self._parameter_states():
@@ -120,9 +120,9 @@ class MixVR(torch.optim.Optimizer):
         group["t"] += 1
 
     def _update_estimator(self, losses: list[LossClosure]) -> Tensor:
-        """Apply d ← ∇f(x) + (1 − β)(d − ∇f(x_prev)) and x_prev ← x, with gradients averaged over `losses`.
+        """Update the gradient estimate d at the current model x, with gradients averaged over the closures `losses`.
 
-        Afterwards d estimates the gradient at the current x. Returns the mean loss at the old x_prev.
+        This applies d ← ∇f(x) + (1 − β)(d − ∇f(x_prev)) and x_prev ← x, and returns the mean loss at the old x_prev.
         """
         beta = self._method.step_coefficients(self.param_groups[0]["t"])[2]
         current = [x.detach().clone() for x in self._parameters]
@@ -162,7 +162,7 @@ class MixVR(torch.optim.Optimizer):
     # --- synchronization ------------------------------------------------------------------------------------
 
     def synchronize(self, session: Session) -> None:
-        """Average w and d over the workers at the start of the run and after each round; otherwise do nothing.
+        """Average the weights w and the gradient estimate d over the workers, at the start and after each round.
 
         Call this before every step. A worker that misses an all-reduce keeps its own w and d until the next round.
 
@@ -184,9 +184,9 @@ class MixVR(torch.optim.Optimizer):
             log.debug("%s: %s", session.name, error)
 
     def prepare_sync(self, session: Session | ShardedSync) -> Tensor | None:
-        """Update d for a new round, and return the vector to average, or None if no all-reduce is due.
+        """After a new round, update the gradient estimate d and return the vector to average. Otherwise return None.
 
-        The vector is w followed by d: float32 of shape (2 * num_parameters,). `synchronize` calls this method.
+        The vector is the weights w followed by d: float32 of shape (2 * num_parameters,).
         """
         if session.round == self._round:
             return None
@@ -215,7 +215,7 @@ class MixVR(torch.optim.Optimizer):
 
     @torch.no_grad()
     def load_average(self, mean: Tensor) -> None:
-        """Replace w and d with `mean`, the average of the workers' vectors from `prepare_sync`."""
+        """Replace the weights w and the gradient estimate d with `mean`, the workers' average of both."""
         start = 0
         for values in self._averaged_tensors():
             values.copy_(mean[start : start + values.numel()].view(values.shape))

@@ -31,9 +31,9 @@ def partition(
 
     Args:
         labels: One label per sample, shape (n,).
-        spec: "iid", "dirichlet:ALPHA" or "by-label", as described in `split_indices`.
+        spec: "iid" (random), "dirichlet:ALPHA" (skewed class proportions) or "by-label" (sorted by label).
         num_partitions: Number of partitions, or None to give every worker all samples.
-        slot: The worker's slot, which selects the partition.
+        slot: The worker's index in the run, which selects the partition.
         seed: A nonnegative seed that is the same on all workers.
 
     Raises:
@@ -127,8 +127,8 @@ class BatchIterator(Iterator[Batch]):
         indices: The partition: a nonempty int64 array of sample indices.
         batch_size: Number of samples in a batch.
         seed: The seed for order and augmentation.
-        slot: The worker's slot.
-        incarnation: A number that gives a worker a different order than the previous owner of its slot.
+        slot: The worker's index in the run.
+        incarnation: A number that gives a worker a different order than an earlier worker with the same index.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class BatchIterator(Iterator[Batch]):
 
     @property
     def full_batch_indices(self) -> Tensor | None:
-        """The partition's indices if they fit into one batch, else None."""
+        """The indices of all of this worker's samples if they fit into one batch, else None."""
         return torch.from_numpy(self._indices) if len(self._indices) <= self.batch_size else None
 
     @property
@@ -182,11 +182,11 @@ class BatchIterator(Iterator[Batch]):
         return self._order[start : self._position]
 
     def state_dict(self) -> dict[str, int]:
-        """Return the iterator's seed, slot, incarnation, partition size, epoch and position."""
+        """Return the iterator's epoch and offset in it, and the values that determine its order of samples."""
         return {**self._identity, "epoch": self._epoch, "position": self._position}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
-        """Resume from a saved state. Raises ConfigError if its seed, slot, incarnation or partition size differs."""
+        """Resume from a saved state. Raises ConfigError if it has another seed, worker or number of samples."""
         if not state.items() >= self._identity.items():
             raise ConfigError(f"the saved batch state {dict(state)} does not match {self._identity}")
         self._start_epoch(state["epoch"], state["position"])
