@@ -57,7 +57,7 @@ class _Result:
     """The mean of a finished all-reduce.
 
     Attributes:
-        call_ids: The calls whose tensors are in the mean, by incarnation.
+        call_ids: The calls whose tensors are in the mean, by the ID of the worker's process.
         has_quorum: Whether at least half of the expected workers took part. Only then do other callers receive this
             result, so that a single worker with a short timeout cannot decide for the run.
     """
@@ -142,7 +142,7 @@ class AllReducer:
         return chunk.offset == 0 or call.is_uploaded
 
     def on_departure(self, departure: Departure, now: float) -> None:
-        """Let open all-reduces wait one lease for a worker that may reconnect."""
+        """Let open all-reduces wait one worker timeout for a disconnected worker that may reconnect."""
         self._reconnect_deadlines.pop(departure.incarnation, None)
         if departure.reason in RECONNECT_REASONS and self._expected:
             self._reconnect_deadlines[departure.incarnation] = now + self._machine.limits.worker_timeout_s
@@ -210,7 +210,7 @@ class AllReducer:
         return statuses
 
     def _open_calls(self) -> dict[str, list[_Call]]:
-        """Return the calls without a reply by label, in the order of their workers' slots."""
+        """Return the all-reduce calls that have no reply yet, grouped by label and ordered by worker index."""
         by_label: dict[str, list[_Call]] = {}
         for call in sorted(self._calls.values(), key=lambda call: call.member.slot):
             if call.reply is None:

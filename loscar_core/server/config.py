@@ -41,8 +41,8 @@ class ServerLimits:
 
     Attributes:
         min_workers: Number of workers that round 1 waits for. If None, it opens `start_delay_s` after the last join.
-        minority: A position from which a minority of the workers may resume the run on this server, although they know
-            other servers (R5). If the run also continues elsewhere, the progress of one of the two sides is lost.
+        minority: A term and round from which a minority of the workers may resume the run here, although they know
+            other servers. If the run also continues elsewhere, the progress of one of the two sides is lost.
         heartbeat_s: Seconds between two heartbeats of a worker.
         deadline_latency_factor: How long a round waits for a worker, as a multiple of that worker's median latency.
         max_backlog_rounds: Number of undelivered rounds after which a worker gets a catch-up instead of the aggregates.

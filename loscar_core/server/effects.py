@@ -1,4 +1,4 @@
-"""The effects that the server's state machine returns for the transport to carry out."""
+"""The effects (actions and notifications) that the server's state machine returns for its I/O layer to carry out."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class CloseStream:
 
 @dataclass(frozen=True, slots=True)
 class StreamRejected:
-    """A stream was rejected with an error. A `Close` effect for it follows."""
+    """Reports that a worker's stream was rejected with an error. A `CloseStream` for it follows."""
 
     peer: int
     error: LoscarError
@@ -53,15 +53,15 @@ class MemberLeft:
 
 @dataclass(frozen=True, slots=True)
 class RunStarted:
-    """This server has opened its first round.
+    """Reports that this server has opened its first round.
 
     Attributes:
-        position: Position of the replica from which the run starts or resumes.
+        position: Term and round of the global model from which the run starts or resumes.
         members: Number of connected workers.
         elapsed_s: Run time on earlier servers, in seconds.
         has_residual: Whether the error-feedback residual was recovered too, as it is from a checkpoint.
-        async_applied: The last asynchronous round of each straggler incarnation whose update was applied after
-            the replica's last round.
+        async_applied: The last asynchronous round of each slow worker whose update was applied after the global
+            model's last round, by the ID of the worker's process.
     """
 
     position: Position
@@ -73,14 +73,16 @@ class RunStarted:
 
 @dataclass(frozen=True, slots=True)
 class AsyncUpdateApplied:
-    """A straggler's contribution was added to the residual, from which later rounds deliver it.
+    """Reports that a slow worker's asynchronous update was added to the server's error-feedback residual.
+
+    Later rounds move it from there into the global model.
 
     Attributes:
-        position: Position of the global model.
-        plan: Plan of the straggler's asynchronous round.
-        weights: Weights of the contribution, one entry per bucket.
-        incarnation: The straggler's incarnation.
-        previous_digest: Digest of the straggler's replica before that round.
+        position: Term and round of the global model.
+        plan: Settings of the worker's asynchronous round.
+        weights: Weights of the update, one entry per bucket (range of values).
+        incarnation: ID of the worker's process.
+        previous_digest: Hash of the worker's copy of the global model before that round.
     """
 
     position: Position
@@ -95,16 +97,16 @@ class RoundCommitted:
     """A synchronous round was committed.
 
     Attributes:
-        position: Position of the global model after the round.
-        plan: The round's plan.
+        position: Term and round of the global model after the round.
+        plan: The round's settings.
         duration_s: Seconds from its opening to its commit.
         members: Number of members that it was opened for.
-        weights: Weights of the contributions, one entry per bucket.
-        included: Slots whose complete contribution is included.
+        weights: Weights of the contributions, one entry per bucket (a range of values that is averaged as a unit).
+        included: Slots (worker indices) whose complete contribution is included.
         digest: Digest of the global model after the round.
         previous_digest: Digest of the global model before the round.
         bitmaps: Bitmap of the contributing slots, one per bucket.
-        roster: The incarnation that held each slot.
+        roster: The ID of the worker process that held each slot.
     """
 
     position: Position
@@ -128,7 +130,7 @@ class RunFinished:
 
 @dataclass(frozen=True, slots=True)
 class SteppedDown:
-    """Another server has opened a later term, so this process must stop serving workers (R4)."""
+    """Another server has opened a later term, so this process must stop serving workers."""
 
     detail: str
 

@@ -1,4 +1,4 @@
-"""Finds the workers whose last progress the final model lacks, so that logs, status and summary can say so."""
+"""Finds the workers whose last training steps the final model lacks, so that logs, status and summary can say so."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
 def describe_missing_final_update(name: str, reason: str) -> str:
-    """Return the sentence that logs, status and summary show for one worker."""
+    """Return the warning that the final model lacks the last training steps of the worker `name`."""
     return f"the final model lacks the last progress of worker {name}: {reason}"
 
 
 class MissingFinalUpdateTracker:
-    """Compares the contributors of the final rounds with the workers that have trained.
+    """Finds the workers that have trained but missed the final rounds, which collect all training not yet averaged.
 
     Args:
         aggregator: The aggregator of the synchronous rounds.
@@ -28,17 +28,17 @@ class MissingFinalUpdateTracker:
         self._disconnected: dict[bytes, str] = {}
 
     def on_straggler_complete(self, member: Member) -> None:
-        """Record that the server has applied all of a straggler's last progress."""
+        """Record that the server has applied the last asynchronous update of a slow worker in full."""
         self._complete_stragglers.add(member.worker_id)
 
     def on_final_round(self, final_round: RoundAccumulator) -> None:
-        """Record a final round that was just committed; a large model has several."""
+        """Record who contributed to a committed final round (a round that collects all remaining local training)."""
         included = {worker_id_of(final_round.slots[slot]) for slot in final_round.fully_contributed_slots()}
         self._contributors = included if self._contributors is None else self._contributors & included
         self._disconnected |= self._aggregator.disconnected.names_by_worker()
 
     def on_run_finished(self) -> dict[str, str]:
-        """Return, by worker name, why the final model lacks a worker's progress. Call this when the run ends."""
+        """Return, by worker name, why the final model lacks a worker's last training. Call this when the run ends."""
         complete, members = self._complete_workers(), self._aggregator.members
         disconnected = self._disconnected | self._aggregator.disconnected.names_by_worker()
         reasons = {
@@ -63,7 +63,7 @@ class MissingFinalUpdateTracker:
         return is_behind and member.worker_id not in self._complete_workers()
 
     def _complete_workers(self) -> set[bytes]:
-        """Return the workers that have contributed all their progress."""
+        """Return the IDs of the workers whose local training is completely included in the final model."""
         if self._contributors is not None:
             return self._contributors | self._complete_stragglers
         # An earlier server held the final rounds, or there were none.

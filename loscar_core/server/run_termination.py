@@ -1,4 +1,4 @@
-"""Records why a run or its server is ending, and which progress the final model lacks."""
+"""Records why a run or its server is ending, and whose last training steps the final model lacks."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ class RunEndState:
 
     Attributes:
         stop_reason: Reason why the run is ending or has ended.
-        stop_request: The accepted request to stop the run, which members repeat to the next server (R16).
-        lost_progress: Reason why the final model lacks a worker's last progress, by worker name.
+        stop_request: The accepted request to stop the run, which members repeat to the next server.
+        lost_progress: Reason why the final model lacks a worker's last training steps, by worker name.
         shutdown_reason: Reason why this server process no longer serves workers.
     """
 

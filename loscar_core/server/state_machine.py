@@ -1,10 +1,10 @@
-"""The server side of the protocol, as a state machine that turns events into effects.
+"""The server side of the protocol, as a state machine that turns events into effects (I/O actions).
 
 The machine has no sockets and no clock, and is not thread-safe. The transport calls `on_message`, `on_disconnect`,
 `on_outbox_empty` and `tick` with the current time, and carries out the returned effects in order.
 
 The machine itself admits and removes members, and replies to heartbeats. It passes all other events to the handler of
-the current phase: `Recovery` obtains a replica of the global model, and `Training` runs the rounds.
+the current phase: `Recovery` obtains the global model, and `Training` runs the rounds.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class ServerStateMachine(ServerState):
 
     @property
     def lost_progress(self) -> dict[str, str]:
-        """Reason why the final model lacks a worker's last progress, by worker name."""
+        """Reason why the final model lacks a worker's last training steps, by worker name."""
         return self.ending.lost_progress
 
     @property
@@ -129,12 +129,12 @@ class ServerStateMachine(ServerState):
 
     @property
     def aggregator(self) -> SyncAggregator | None:
-        """The global model and its rounds; None while the server has no replica."""
+        """The global model and its rounds; None while the server has no model."""
         return self.handler.aggregator
 
     @property
     def all_workers_synced(self) -> bool:
-        """Whether every member has reported merging the last committed round of its aggregator."""
+        """Whether every worker has reported that it has merged the last committed round into its model."""
         if (aggregator := self.aggregator) is None:
             return True
         return all(
@@ -175,7 +175,7 @@ class ServerStateMachine(ServerState):
 
         Yields:
             None after each block, and finally the state as of the latest commit. No state is yielded if the server
-            has no replica or discards it during the copy.
+            has no model or discards it during the copy.
         """
         aggregator, layout = self.aggregator, self.layout
         if aggregator is None or layout is None:
@@ -243,7 +243,7 @@ class ServerStateMachine(ServerState):
         return self._flush()
 
     def on_outbox_empty(self, peer: int, now: float) -> list[fx.ServerEffect]:
-        """Refill the empty outbox of a stream."""
+        """Queue more data for the stream `peer`, whose send queue has become empty."""
         self.now = now
         member = self.members.by_peer.get(peer)
         if member is not None:
@@ -293,7 +293,7 @@ class ServerStateMachine(ServerState):
         return self._flush()
 
     def _advance(self) -> None:
-        """Advance the current handler until the phase no longer changes."""
+        """Let the current phase take all possible actions, and repeat that as long as the phase changes."""
         previous_phase = None
         while self.shutdown_reason is None:
             if self._can_finish_without_round():
@@ -451,7 +451,7 @@ class ServerStateMachine(ServerState):
             raise
 
     def _must_yield_to(self, hello: Hello) -> bool:
-        """Return whether a joining worker's replica replaces the server's. Raise if the worker must be rejected."""
+        """Return whether a joining worker's model replaces the server's. Raise if the worker must be rejected."""
         if self.shutdown_reason is not None:
             raise RoundMismatchError(self.shutdown_reason)
         self.terms.check(hello)
@@ -462,7 +462,7 @@ class ServerStateMachine(ServerState):
         return False
 
     def _reject_if_server_is_stale(self, hello: Hello) -> None:
-        """Reject a worker that knows a later term, and step down if that term is confirmed (R4)."""
+        """Reject a worker that knows a later term, and step down if that term is confirmed."""
         is_alone = not self.members.by_peer
         no_workers = is_alone and self.phase is not ServerPhase.FINISHED
         has_other_servers = self.quorum.has_other_servers
@@ -479,7 +479,7 @@ class ServerStateMachine(ServerState):
         raise RoundMismatchError(reason)
 
     def _supersede(self, hello: Hello) -> None:
-        """Remove the member that has the joining worker's name, since the newer stream replaces it (R10)."""
+        """Remove the member that has the joining worker's name, since the newer stream replaces it."""
         previous = self.members.find_by_name(hello.name)
         if previous is None:
             return
@@ -491,7 +491,7 @@ class ServerStateMachine(ServerState):
         self.effects.append(fx.CloseStream(previous.peer, error=SupersededError(text)))
 
     def _recover(self) -> None:
-        """Abandon the run that this server has started, and recover the run that the workers hold (R5)."""
+        """Abandon the run that this server has started, and recover the run that the workers hold."""
         self.log("workers hold a replica of this run; recovering it")
         abandoned = self.handler.abandon_replica()
         self.enter_phase(ServerPhase.RECOVERING)
@@ -508,7 +508,7 @@ class ServerStateMachine(ServerState):
     def _can_finish_without_round(self) -> bool:
         """Return whether a stopping run can finish without a round, because it never started or has no workers.
 
-        If connected workers hold a replica, the run is first recovered and then ends normally.
+        If connected workers hold a copy of the global model, the run is first recovered and then ends normally.
         """
         if self.stop_reason is None or self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED):
             return False
@@ -517,7 +517,7 @@ class ServerStateMachine(ServerState):
         return self.now >= self._no_members_deadline()
 
     def _no_members_deadline(self) -> float:
-        """Return until when a server without members waits for workers, which may hold a replica of the run."""
+        """Return until when a server without members waits for workers, which may hold the global model."""
         return self.members.departures.last_s + self.limits.recovery_timeout_s
 
     @property

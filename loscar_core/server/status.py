@@ -231,7 +231,7 @@ def is_fraction(name: str) -> bool:
 
 
 def numeric_fields(status: RunStatus | MemberStatus) -> dict[str, float | None]:
-    """Return the numeric fields that have a heading, by name."""
+    """Return, by name, the numeric status fields that tables and dashboards display (those with a column heading)."""
     values = {spec.name: getattr(status, spec.name) for spec in fields(status) if spec.metadata["heading"]}
     return {name: value for name, value in values.items() if not isinstance(value, str)}
 
@@ -372,7 +372,7 @@ def _member_status(
 
 
 def _count_received_buckets(open_round: RoundAccumulator | None) -> Counter[int]:
-    """Return how many of the round's first `MAX_BUCKETS_FOR_UPLOAD_STATE` buckets have arrived from each slot."""
+    """Count, by worker index, the buckets (ranges of an update) that have arrived. Only the first few are inspected."""
     received_buckets: Counter[int] = Counter()
     if open_round is not None:
         for bucket in range(min(MAX_BUCKETS_FOR_UPLOAD_STATE, len(open_round.buckets))):

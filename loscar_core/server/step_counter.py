@@ -20,7 +20,7 @@ class StepCounter:
         self._changed_s = -math.inf
 
     def on_report(self, steps: int, max_steps: int | None, heartbeat_s: float, now: float) -> None:
-        """Raise the count toward `steps`, by at most the allowance of one heartbeat interval."""
+        """Raise the count toward the reported `steps`. If `max_steps` is set, the rate of increase is limited."""
         if max_steps is not None:
             interval_s = min(now - self._changed_s, heartbeat_s)
             steps = min(steps, self.steps + math.ceil(max_steps * interval_s / STEP_COUNT_RATE_LIMIT_WINDOW_S))

@@ -55,7 +55,8 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     """Authenticates every call and enforces the stream limits.
 
     Args:
-        token: Bearer token that calls must present, the issuer of join URLs, or None to admit all calls.
+        token: Bearer token that calls must present, an object that verifies the individual tokens in join URLs (server
+            addresses with credentials), or None to admit all calls.
         limits: Limits on streams and joins.
 
     Attributes:
@@ -75,14 +76,14 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self.revoked_names: frozenset[str] = frozenset()
 
     async def identify_caller(self, context: Context) -> CallerIdentity:
-        """Return the address, join URL name and permissions of an authenticated call."""
+        """Return the address, the name of the credentials and the permissions of an authenticated call."""
         if not isinstance(self._token, JoinUrlIssuer):
             return CallerIdentity(peer_host(context))
         name = self._join_url_name(context)
         return CallerIdentity(peer_host(context), name, await asyncio.to_thread(self._token.may_stop, name))
 
     def _join_url_name(self, context: Context) -> str:
-        """Return the name in the token of a call that was authenticated with a join URL."""
+        """Return the name under which the caller's credentials were issued, which is the prefix of its bearer token."""
         authorization = {str(key): value for key, value in context.invocation_metadata()}["authorization"]
         return str(authorization).removeprefix("Bearer ").partition(".")[0]
 
@@ -99,7 +100,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         raise AssertionError("abort returned")
 
     async def monitor_connections(self, port: int) -> None:
-        """Periodically close connections to `port` that make no authenticated call, and reload `revoked_names`.
+        """Periodically close connections to `port` that make no authenticated call, and reload revoked tokens.
 
         A connection normally has `hello_timeout_s` to authenticate. If a host has too many unauthenticated connections,
         its oldest ones are closed sooner. Returns immediately if the server requires no token.
@@ -213,7 +214,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 del self._streams_by_host[host]
 
     async def write_or_reject(self, context: Context, data: bytes) -> None:
-        """Write a message to a download stream. Reject the call if the client stalls or its join URL was revoked."""
+        """Write a message to a download stream. Reject the call if the client stalls or its token was revoked."""
         if self.revoked_names and (name := self._join_url_name(context)) in self.revoked_names:
             await self.reject(context, revoked_error(name))
         write_task = asyncio.ensure_future(context.write(data))

@@ -50,7 +50,7 @@ NUM_RECENT_CHECKPOINTS = 3
 """Number of newest checkpoints that pruning spares as long as there are older ones."""
 
 LATEST_FILE = "latest.json"
-"""Names the newest checkpoint and its generation. If the user deletes that checkpoint, the run is rolled back."""
+"""Names the newest checkpoint. If the user deletes that checkpoint, the run is rolled back."""
 
 ROLLED_BACK_DIR = "abandoned"
 """Subdirectory that receives the checkpoints undone by the last rollback."""
@@ -59,7 +59,7 @@ ROLLED_BACK_DIR = "abandoned"
 class PartialCheckpoint:
     """The final checkpoint of a large model, written one range of parameters at a time.
 
-    Each final round fixes one range. Writing it immediately leaves little to write when the run finishes.
+    Each of the run's last rounds makes one range final. Writing it immediately leaves little to write at the end.
 
     Args:
         path: Temporary path of the file.
@@ -262,7 +262,7 @@ class CheckpointStore:
         """Return the newest intact checkpoint, or None if there is none. Damaged files are logged and skipped.
 
         The state's term is raised to that of the newest file, so that this server does not reuse the term of a process
-        whose checkpoint is damaged (R4).
+        whose checkpoint is damaged.
         """
         paths = self.list_paths()
         for path in paths:
@@ -303,7 +303,10 @@ class CheckpointStore:
         return saved
 
     def _read_latest(self) -> tuple[Path | None, int]:
-        """Return the checkpoint that was written last and its generation, or None and 0 without a valid record."""
+        """Return the path and generation of the checkpoint that was written last, or None and 0 if unknown.
+
+        The generation is a number that increases whenever the run is rolled back or extended.
+        """
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             record = json.loads((self.directory / LATEST_FILE).read_bytes())
             if _FILE_NAME_PATTERN.fullmatch(record["name"]):
@@ -317,10 +320,11 @@ class CheckpointStore:
         return latest is not None and all(_term_and_round(path) < _term_and_round(latest) for path in self.list_paths())
 
     def roll_back_to(self, saved: SavedState) -> SavedState:
-        """Write `saved` as the newest checkpoint of a new generation, and return the new state.
+        """Roll the run back by writing `saved` as the newest checkpoint, and return the state that was written.
 
-        Workers discard replicas of earlier generations. Checkpoints of later rounds are moved to `ROLLED_BACK_DIR`,
-        replacing those of an earlier rollback.
+        It gets a higher generation number, which makes the workers discard their copies of the global model.
+        Checkpoints of later rounds are moved to the subdirectory `ROLLED_BACK_DIR`, replacing those of an earlier
+        rollback.
 
         Raises:
             OSError: The checkpoint cannot be written. The run is then unchanged.

@@ -21,7 +21,7 @@ log = logging.getLogger("loscar.server")
 
 
 class CheckpointSaver:
-    """Saves the run's state periodically, after full syncs, and when the server closes.
+    """Saves the run's state periodically, after the whole model has been averaged, and when the server closes.
 
     At most one checkpoint is written at a time. A failed write is logged and does not stop the run. All methods must be
     called on the event loop that owns the state machine.
@@ -32,7 +32,7 @@ class CheckpointSaver:
         interval_s: Time between periodic checkpoints.
 
     Attributes:
-        saved_position: Position of the last checkpoint that this saver wrote, or None.
+        saved_position: Term and round of the last checkpoint that this saver wrote, or None.
     """
 
     def __init__(self, store: CheckpointStore, machine: ServerStateMachine, interval_s: float) -> None:
@@ -48,7 +48,7 @@ class CheckpointSaver:
         self._closed = False
 
     def on_server_event(self, effect: fx.ServerEffect) -> None:
-        """Start an early checkpoint, or write a range of the final model, if the effect calls for it."""
+        """React to an event of the state machine, if needed, with an early checkpoint or a write of final values."""
         if self._closed:
             return
         if self._end_reasons != self._saved_end_reasons and not self._machine.members.by_peer:
@@ -97,7 +97,7 @@ class CheckpointSaver:
 
     @property
     def _end_reasons(self) -> tuple[str, str]:
-        """The `finish_reason` and `pending_stop_reason` that a checkpoint would have if it were written now."""
+        """Why the run has finished and why it was asked to stop, as a checkpoint would record them; empty if not."""
         machine = self._machine
         if machine.phase is ServerPhase.FINISHED:
             return machine.stop_reason or "", ""
@@ -131,7 +131,7 @@ class CheckpointSaver:
         log.debug("wrote checkpoint %s", path)
 
     def _write_final_range(self, plan: RoundPlan) -> None:
-        """Start writing the range of a large model that a final round has just committed, since it will not change."""
+        """Start writing the parameters that one of the run's last rounds has committed, since they will not change."""
         machine = self._machine
         if machine.replica is None or plan.selection is not SelectionKind.RANGE:
             return

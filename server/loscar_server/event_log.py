@@ -90,7 +90,7 @@ class EventLog:
                 rotate_if_large(self._path, self._max_bytes)
 
     def record(self, effect: fx.ServerEffect, term: int) -> None:
-        """Append the event that corresponds to an effect, if there is one."""
+        """Append a line for an action or notification of the state machine, if it is of a kind that is logged."""
         line = effect_to_event(effect)
         if line is not None:
             self.write(term=term, **line)
@@ -100,7 +100,7 @@ class EventLog:
 
 
 def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
-    """Return the fields of an effect's event, without `time` and `term`, or None if the effect is not logged."""
+    """Return the log fields for an output of the state machine, without `time` and `term`; None if it is not logged."""
     match effect:
         case fx.MemberJoined(name, slot, caller):
             return {
@@ -155,7 +155,7 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
 
 
 def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
-    """Return a round's plan as event fields. Together with the run's seed, they determine its coordinates."""
+    """Return a round's settings as event log fields. Together with the run's seed, they determine its coordinates."""
     return {
         "round": plan.round,
         "kind": plan.kind.name.lower(),
@@ -166,14 +166,14 @@ def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
 
 
 def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
-    """Return the plan of a `round` or `async-update` event."""
+    """Return the round's settings from a `round` or `async-update` line of the event log."""
     kind = RoundKind[line["kind"].upper()]
     selection = SelectionKind(line["selection"])
     return RoundPlan(line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]))
 
 
 def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
-    """Return the weights of each bucket of a `round` or `async-update` event."""
+    """Return the workers' weights for each averaged range of values in a `round` or `async-update` log line."""
     return msgspec.convert(line["weights"], tuple[BucketWeights, ...])
 
 

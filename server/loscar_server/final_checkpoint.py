@@ -11,7 +11,7 @@ from loscar_core.server import effects as fx
 
 
 class FinalCheckpointGate:
-    """Defers the state machine's effects while the final checkpoint is being written.
+    """Defers the state machine's effects (such as messages to workers) while the final checkpoint is being written.
 
     Workers exit as soon as they learn that the run has finished. If the server crashed after that but before saving,
     no process would be left to recover the final model from.
@@ -34,7 +34,10 @@ class FinalCheckpointGate:
         return self._deferred is not None
 
     def filter(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
-        """Return the effects to apply now and defer the others. The first `RunFinished` effect starts the save."""
+        """Return the state machine's actions to carry out now, and defer the others until the final model is saved.
+
+        The first `RunFinished` among them starts the save.
+        """
         if self._save is not None and any(isinstance(effect, fx.RunFinished) for effect in effects):
             self._deferred = []
             self._task = asyncio.create_task(self._save_and_release(self._save), name="final save")
@@ -45,7 +48,9 @@ class FinalCheckpointGate:
         return [effect for effect in effects if _is_urgent(effect)]
 
     async def wait(self) -> None:
-        """Wait until a save in progress has ended and the deferred effects have been applied."""
+        """Wait until the final checkpoint, if it is being saved, is written and the messages held back for it are
+        queued.
+        """
         if self._task is not None:
             await self._task
 
@@ -57,7 +62,9 @@ class FinalCheckpointGate:
 
 
 def _is_urgent(effect: fx.ServerEffect) -> bool:
-    """Return whether an effect must not be deferred, because it keeps a stream alive or rejects one."""
+    """Return whether an action must not wait for the final checkpoint, because it keeps a stream alive or rejects
+    one.
+    """
     match effect:
         case fx.SendToPeers(message=HeartbeatReply()) | fx.StreamRejected() | fx.CloseStream(error=LoscarError()):
             return True

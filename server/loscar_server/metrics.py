@@ -68,7 +68,7 @@ REASONS_BY_OUTCOME = {
     "missed": REASON_LABELS,
     "rejected": ERROR_LABELS,
 }
-"""Outcomes of contributions, and the reasons that each can have."""
+"""What can become of a worker's update in a round (averaged fully, partly or not at all), with the possible reasons."""
 
 METRIC_NAME_OVERRIDES = {
     "elapsed_s": "run_seconds",
@@ -128,7 +128,7 @@ class ServerMetrics(Collector):
     # --- effects (event loop) -------------------------------------------------------------------------------
 
     def record(self, effect: fx.ServerEffect) -> None:
-        """Update the counters for an effect of the state machine. Must be called for every effect, in order."""
+        """Update the counters for an event that the state machine emits. Must be called for every event, in order."""
         match effect:
             case fx.StreamRejected(_, error):
                 self._last_rejection = error_label(type(error).__name__)
@@ -164,7 +164,7 @@ class ServerMetrics(Collector):
             self._track_open_round()
 
     def _count_contributions(self, committed: fx.RoundCommitted) -> None:
-        """Count one outcome for each worker that the committed round was opened for."""
+        """Count, for each worker of a committed round, whether its update was included, partial, missed or rejected."""
         members = [] if self._service is None else list(self._service.machine.members.by_peer.values())
         late = {
             member.slot for member in members if member.stats.rounds_missed > self._rounds_missed.get(member.peer, 0)
@@ -195,7 +195,7 @@ class ServerMetrics(Collector):
         return self._families()
 
     def collect(self) -> Iterable[Metric]:
-        """Return a consistent snapshot of all metrics.
+        """Return all metrics, read at one moment on the server's event loop.
 
         Raises:
             TimeoutError: The event loop did not respond within `SCRAPE_TIMEOUT_S`.

@@ -70,7 +70,7 @@ class ModelDownloads:
             await self._admission.write_or_reject(context, chunk.SerializeToString())
 
     async def _get_or_copy_replica(self) -> GlobalModelReplica | None:
-        """Return a copy of the server's replica, reusing a copy that is in progress or still up to date."""
+        """Return a copy of the global model, reusing a copy that is in progress or still up to date."""
         task = self._copy_task
         if task is None or (task.done() and _position(task.result()) != _position(self._machine.replica)):
             task = self._copy_task = asyncio.create_task(self._copy_replica(), name="copy model")

@@ -53,7 +53,7 @@ SECOND_INTERRUPT_WINDOW_S = 5.0
 
 
 def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
-    """Return the log level and message for an effect, or None if the effect is not logged."""
+    """Return the log level and message for an event that the state machine emits, or None if it is not logged."""
     match effect:
         case fx.MemberJoined(name, slot, caller):
             return logging.INFO, f"{name} joined at slot {slot}" + (f" ({caller})" if caller.address else "")
@@ -108,7 +108,7 @@ class ServerProcess:
 
     Args:
         options: Configuration of the server and its run.
-        on_effect: Called with every effect of the state machine other than `SendToPeers` and `Close`.
+        on_effect: Called with every event that the state machine emits, other than `SendToPeers` and `CloseStream`.
 
     Attributes:
         address: HOST:PORT on which the server listens; empty before `start`.

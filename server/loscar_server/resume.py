@@ -21,7 +21,7 @@ class StartState:
     Attributes:
         run_name: Name of the run; empty if it has only an ID.
         saved: Checkpoint to resume from, or None.
-        is_new_generation: Whether the run was rolled back or extended, so that `saved` replaces the workers' replicas.
+        is_new_generation: Whether the run was rolled back or extended, so that `saved` replaces the workers' models.
     """
 
     run_name: str
@@ -87,7 +87,12 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
 
 
 def _restart_if_requested(store: CheckpointStore, saved: SavedState, options: ServerOptions) -> SavedState | None:
-    """Return `saved` in a new generation if the user asked to roll back or extend the run, and None otherwise."""
+    """If the user asked to roll back the run or to train a finished run further, restart it from `saved`.
+
+    Returns:
+        The state that was written as the newest checkpoint and overrides the workers' models, or None without such a
+            request.
+    """
     round_ = saved.replica.position.round
     if isinstance(options.resume, str):
         log.warning(

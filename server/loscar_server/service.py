@@ -69,8 +69,8 @@ class ParameterService:
 
     Args:
         machine: State machine of the run, whose times are based on `time.monotonic()`.
-        token: Bearer token that calls must present, the issuer of join URLs, or None to admit all calls.
-        on_effect: Called in order with every effect other than `SendToPeers` and `Close`.
+        token: Bearer token that calls must present, a verifier of individual tokens, or None to admit all calls.
+        on_effect: Called in order with every event of the state machine other than `SendToPeers` and `CloseStream`.
         stream_limits: Limits on streams and joins.
         save_final_state: Writes the final checkpoint. Workers learn that the run has finished only after it returns.
         allocate_copy: Allocates the arrays that the run's state is copied into.
@@ -202,7 +202,7 @@ class ParameterService:
             self._send_all_reduce_chunk(peer)
 
     def _send_all_reduce_chunk(self, peer: int) -> None:
-        """Queue one chunk of a reply if the stream is idle, so that a large result does not delay the rounds."""
+        """Queue one chunk of an all-reduce result if the stream is idle, so that it does not delay the rounds."""
         stream = self._streams.by_peer.get(peer)
         if stream is not None and stream.outbox.queued_bytes == 0:
             max_bytes = stream.outbox.rate_meter.max_message_bytes(self.machine.limits.sizes.message_bytes)
@@ -277,7 +277,7 @@ class ParameterService:
                 self._reject(peer, slow_reader_error(self.admission.limits.stall_timeout_s))
 
     def _drop_revoked(self) -> None:
-        """Close the streams that were opened with a join URL that has since been revoked."""
+        """Close the streams whose credentials (a join URL) have been revoked since they were opened."""
         for peer, stream in list(self._streams.by_peer.items()):
             if stream.caller.join_url_name in self.admission.revoked_names and not stream.outbox.closing:
                 self._reject(peer, revoked_error(stream.caller.join_url_name))

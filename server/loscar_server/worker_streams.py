@@ -77,7 +77,7 @@ class StreamTable:
             stream.outbox.put(payload, urgent=isinstance(message, HeartbeatReply))
 
     def close(self, effect: fx.CloseStream) -> None:
-        """Close a stream with the effect's error or `Goodbye` message, unless the stream has already ended."""
+        """Close a stream with the given error or `Goodbye` message, unless the stream has already ended."""
         stream = self.by_peer.get(effect.peer)
         if stream is not None:
             if effect.goodbye is not None:

@@ -1,6 +1,6 @@
 """Collects the contributions to one open round on the server, and aggregates them bucket by bucket.
 
-The weights of a bucket depend on all of its contributions, so these are stored until the bucket is closed. They are
+A bucket's weights depend on all of its contributions, so these are stored until it is closed (aggregated). They are
 then added in slot order, which makes the result independent of the order of arrival. The round's results stay in arrays
 of the selection's size; the global model changes only when the round is committed.
 """
@@ -42,7 +42,7 @@ ALL_ZERO_BUCKET_CRC = -1
 
 @dataclass(slots=True)
 class _PartialUpload:
-    """One member's contribution to a bucket, while its chunks are arriving."""
+    """One worker's update for a bucket (a range of the round's values), while its chunks are arriving."""
 
     values: Floats
     filled: int = 0
@@ -52,7 +52,9 @@ class _PartialUpload:
 
 @dataclass(slots=True)
 class BucketSum:
-    """The contributions to one bucket, and its weights and aggregate once it is closed. All dicts are keyed by slot.
+    """The workers' updates for one bucket, which is a range of the round's values that is averaged as a unit.
+
+    The bucket is open until it has been averaged. All dicts are keyed by slot (the worker's index in the run).
 
     Attributes:
         bucket: The bucket.
@@ -79,7 +81,9 @@ class BucketSum:
     aggregate_chunks: list[AggregateChunk] | None = None
 
     def add_chunk(self, slot: int, message: Contribution, num_members: int) -> bool:
-        """Append the next chunk of a member's contribution, and return whether the contribution is now complete."""
+        """Append the next chunk of a worker's update for this range of values, and return whether it is now
+        complete.
+        """
         bucket, upload = self.bucket, self.incoming.get(slot)
         filled = upload.filled if upload else 0
         if message.offset != filled:
@@ -119,14 +123,17 @@ class BucketSum:
         return True
 
     def store(self, slot: int, crc: int, values: Floats) -> None:
-        """Keep a member's complete contribution until the bucket is closed."""
+        """Keep the complete update of the worker with index `slot` until this range of values has been averaged."""
         self.received[slot] = crc
         self.decoded[slot] = values
         if crc != ALL_ZERO_BUCKET_CRC and not self.bucket.is_buffer:
             self.norms[slot] = block_norms(values)
 
     def check_resent_chunk(self, slot: int, message: Contribution) -> None:
-        """Check that a resent contribution has the original bytes (R6). The CRCs are compared after its last chunk."""
+        """Check that an update which a worker sends a second time has the same bytes as the first time.
+
+        The CRCs are compared after the last chunk, and a difference raises `MalformedMessageError`.
+        """
         if self.received[slot] == ALL_ZERO_BUCKET_CRC or not message.values:
             if message.values or message.offset or self.received[slot] != ALL_ZERO_BUCKET_CRC:
                 raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
@@ -142,7 +149,7 @@ class BucketSum:
                 raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
 
     def update_rms_by_worker_slot(self) -> dict[int, float]:
-        """Return the root mean square of each complete contribution, in slot order; 0 if it has no parameter values."""
+        """Return the root mean square of each complete update by worker index; 0 if it has no parameter values."""
         root_size = math.sqrt(self.bucket.size)
         return {
             slot: math.hypot(*self.norms[slot].tolist()) / root_size if slot in self.norms else 0.0
@@ -150,7 +157,7 @@ class BucketSum:
         }
 
     def iter_updates(self) -> Iterator[Floats]:
-        """Yield the values of the complete contributions in slot order, decoding one at a time."""
+        """Yield the complete updates in the order of the workers' indices, decoding one at a time."""
         for slot in sorted(self.received):
             if slot in self.encoded:
                 chunks = self.encoded[slot]
@@ -159,7 +166,7 @@ class BucketSum:
                 yield self.decoded[slot]
 
     def close(self, aggregate_chunks: list[AggregateChunk]) -> None:
-        """Record the aggregate, and free the contributions' values."""
+        """Store the encoded average of the workers' updates, and free the individual updates."""
         self.aggregate_chunks = aggregate_chunks
         self.incoming.clear()
         self.decoded.clear()
@@ -180,7 +187,9 @@ class _BufferUpdate:
     changed_size: int = 0
 
     def set_bucket(self, bucket: Bucket, new_values: Floats, current_buffers: Floats) -> None:
-        """Replace one bucket. The first call copies `current_buffers`."""
+        """Write `new_values` into the range `bucket` of the model's buffers. The first call copies
+        `current_buffers`.
+        """
         if self.values is None:
             self.values = current_buffers.copy()
         self.values[bucket.start : bucket.stop] = new_values
@@ -190,12 +199,14 @@ class _BufferUpdate:
 class RoundAccumulator:
     """Accumulates the contributions to one round in which all workers select the same coordinates.
 
+    The round's values are split into buckets. A bucket is closed once the workers' updates for it have been averaged.
+
     Args:
-        plan: Plan of the round.
+        plan: The round's number, coordinate selection and wire dtype.
         seed: Seed of the run.
-        replica: The state that the round builds on. Only `commit` changes it.
+        replica: The server's copy of the global model. Only `commit` changes it.
         residual: The server's error-feedback residual, float32 of shape (num_parameters,), or None if it has none.
-        slots: Incarnation of each member that the round is opened for, by slot.
+        slots: Process ID of each worker that the round is opened for, by slot (the worker's index in the run).
         limits: The server's limits, which include the bucket sizes.
         weight_fn: Called when a bucket is closed, to get the weights of its contributions.
         reusable_array: `new_values` of an earlier round. Reusing it avoids page faults that cost more than the sums.
@@ -242,18 +253,18 @@ class RoundAccumulator:
         self._weight_fn = weight_fn
 
     def attach_error_feedback_residual(self, residual: Floats) -> None:
-        """Use a residual that was created after the round opened. No bucket may be closed yet."""
+        """Use an error-feedback residual that was created after the round opened, but before anything was averaged."""
         self._residual = residual
         self.new_residual = np.empty_like(self.new_values)
 
     @property
     def parameter_buckets(self) -> list[Bucket]:
-        """The buckets of the selected parameters, without those of the buffers."""
+        """The buckets (ranges that are averaged as a unit) of the selected parameters, without the model's buffers."""
         return [bucket for bucket in self.buckets if not bucket.is_buffer]
 
     @property
     def new_buffers(self) -> Floats | None:
-        """The complete buffer vector after the round; None if no closed bucket has changed it."""
+        """The model's buffers after this round as one flat vector; None if the round has not changed them so far."""
         return self._buffer_update.values
 
     @property
@@ -263,71 +274,76 @@ class RoundAccumulator:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all buckets are closed."""
+        """Whether all of the round's values have been averaged."""
         return self._num_open == 0
 
     @property
     def has_aggregated_buckets(self) -> bool:
-        """Whether at least one bucket is closed."""
+        """Whether any of the round's values have been averaged yet."""
         return self._num_open < len(self._sums)
 
     @property
     def is_empty(self) -> bool:
-        """Whether no chunk has arrived and no bucket is closed."""
+        """Whether no worker has sent anything for this round and nothing has been averaged."""
         return all(state.aggregate_chunks is None and not state.received and not state.incoming for state in self._sums)
 
     @property
     def num_incomplete(self) -> int:
-        """Number of members that have not completed the bucket with the fewest contributions."""
+        """Number of workers whose update is missing in the bucket (range of values) that has the fewest updates."""
         return len(self.slots) - min(len(state.received) for state in self._sums)
 
     def has_received_all_buckets(self, slot: int) -> bool:
-        """Return whether the member in `slot` has completed its contribution to every bucket."""
+        """Return whether the worker with index `slot` has sent its complete update for this round."""
         return all(slot in state.received for state in self._sums)
 
     def has_sent_values(self, slot: int) -> bool:
-        """Return whether a member's complete contribution has values in more than half of the parameter buckets."""
+        """Return whether a worker's complete update has values in more than half of the round's parameter ranges.
+
+        A worker sends a range (bucket) without values if it has no changes there. `slot` is the worker's index.
+        """
         crcs = [state.received[slot] for state in self._sums if not state.bucket.is_buffer]
         return 2 * crcs.count(ALL_ZERO_BUCKET_CRC) < len(crcs)
 
     def fully_contributed_slots(self) -> set[int]:
-        """Return the slots of the members that have completed their contributions to every bucket."""
+        """Return the slots (indices in the run) of the workers that have sent their complete update for this round."""
         return set.intersection(*(set(state.received) for state in self._sums))
 
     def unaggregated_buckets(self) -> list[int]:
-        """Return the indices of the buckets that are not closed yet."""
+        """Return the indices of the buckets (ranges of the round's values) that have not been averaged yet."""
         return [index for index, state in enumerate(self._sums) if state.aggregate_chunks is None]
 
     def has_received_bucket(self, slot: int, bucket: int) -> bool:
-        """Return whether the member in `slot` has completed its contribution to the bucket with this index."""
+        """Return whether the worker with index `slot` has sent its whole update for one range of the round's values."""
         return slot in self._sums[bucket].received
 
     def contributors(self, bucket: int) -> set[int]:
-        """Return the slots of the members that have completed their contributions to the bucket with this index."""
+        """Return the indices of the workers that have sent their whole update for one range of the round's values."""
         return set(self._sums[bucket].received)
 
     def contributor_bitmaps(self) -> list[bytes]:
-        """Return, for each bucket, a bitmap of the slots that contributed to it, for the inclusion table (R2)."""
+        """Return, for each bucket (range of the round's values), a bitmap of the workers whose updates it includes."""
         num_slots = max(self.slots, default=0) + 1
         return [encode_bitmap(state.received, num_slots) for state in self._sums]
 
     def weights(self) -> list[BucketWeights]:
-        """Return the weights of the closed buckets."""
+        """Return the weights of the workers' updates in each bucket (range of values) that has been averaged."""
         return [state.weights for state in self._sums if state.weights is not None]
 
     def aggregated_chunks(self) -> list[AggregateChunk]:
-        """Return the aggregate chunks of all closed buckets, for a member that has missed them."""
+        """Return the messages with all averages that this round has produced so far, for a worker that missed them."""
         return [chunk for state in self._sums for chunk in state.aggregate_chunks or ()]
 
     def drop_partial_contribution(self, slot: int) -> None:
-        """Discard a member's partly received buckets after its stream broke. The member will resend them."""
+        """Discard the incomplete uploads of the worker with index `slot` after its stream broke. It will resend
+        them.
+        """
         for state in self._sums:
             state.incoming.pop(slot, None)
 
     def add(self, slot: int, message: Contribution) -> bool:
-        """Add one chunk of the contribution of the member in `slot`.
+        """Add one chunk of the update of the worker with index `slot` to its bucket (a range of the round's values).
 
-        Resent chunks are only checked, and chunks for a closed bucket are ignored. An error changes nothing.
+        Resent chunks are only checked, and chunks for an already averaged bucket are ignored. An error changes nothing.
 
         Returns:
             Whether this chunk completed the member's contribution to its bucket.
@@ -350,11 +366,11 @@ class RoundAccumulator:
         return self._add_parameter_chunk(state, slot, message)
 
     def _add_parameter_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
-        """Add a chunk of a parameter bucket. Top-k rounds override this, because their chunks have indices."""
+        """Add a chunk of a worker's parameter update. Top-k rounds override this, because their chunks have indices."""
         return self._add_dense_chunk(state, slot, message)
 
     def _add_dense_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
-        """Add a chunk without indices, and return whether it completed the member's contribution to the bucket."""
+        """Add a chunk without coordinate indices, and return whether the worker's update in `state` is now complete."""
         if message.indices:
             raise SelectionMismatchError(f"round {self.plan.round}: a chunk has indices, but the seed determines them")
         if slot in state.received:
@@ -367,7 +383,7 @@ class RoundAccumulator:
         return state.add_chunk(slot, message, len(self.slots))
 
     def aggregate_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
-        """Aggregate the complete contributions to a bucket, and return the encoded aggregate.
+        """Average the workers' complete updates for a bucket (a range of values), and return the encoded result.
 
         Args:
             index: Index of the bucket.
@@ -383,11 +399,11 @@ class RoundAccumulator:
         return chunks
 
     def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
-        """Apply the round to the replica atomically (R1). All buckets must be closed.
+        """Apply the round atomically to the server's copy of the global model. All values must have been averaged.
 
         Args:
             term: Term of this server.
-            roster: The incarnation in each slot, or None for a free slot.
+            roster: The process ID of the worker at each worker index, or None for an unused index.
         """
         replica, values, buffers = self._replica, self.new_values, self.new_buffers
         digest = replica.next_digest(self.plan, self.indexer, values, buffers)
@@ -398,13 +414,17 @@ class RoundAccumulator:
         )
 
     def _aggregate(self, state: BucketSum) -> Floats:
-        """Combine the contributions to a bucket into the update of the global model, as a new array."""
+        """Combine the workers' updates in `state` into the update of the global model, as a new array."""
         assert state.weights is not None
         norms = [state.norms.get(slot) for slot in sorted(state.received)]
         return aggregate(state.weights, state.iter_updates(), state.bucket.size, norms)
 
     def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        """Encode a parameter bucket's aggregate with error feedback, and fill `new_values` and `new_residual`."""
+        """Average one range of parameters, and return the result as messages, quantized with error feedback.
+
+        The new parameter values and quantization errors are kept in `new_values` and `new_residual` until the
+        commit.
+        """
         bucket, wire_dtype = state.bucket, state.wire_dtype
         update = self._aggregate(state)
         if self._residual is not None:
@@ -426,7 +446,10 @@ class RoundAccumulator:
         return AggregateChunk(self.plan.round, bucket.index, offset, payload, included if offset == 0 else b"")
 
     def _close_buffers(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        """Encode the new values of a bucket of buffers; an unchanged bucket becomes one chunk without values."""
+        """Average one range of the model's buffers, and return the messages with its new values.
+
+        A range that no worker has changed becomes a single message without values.
+        """
         bucket = state.bucket
         new_values = self._average_buffers(state, self._replica.buffers[bucket.start : bucket.stop])
         if new_values is None:
@@ -438,7 +461,7 @@ class RoundAccumulator:
         ]
 
     def _average_buffers(self, state: BucketSum, current: Floats, /) -> Floats | None:
-        """Return the new values of a bucket of buffers, or None if no member has changed the `current` values."""
+        """Return the average of one range of the model's buffers, or None if no worker has changed `current`."""
         assert state.weights is not None
         weights = dict(zip(sorted(state.received), state.weights.buffer_weights, strict=True))
         changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]

@@ -1,4 +1,4 @@
-"""The base class of aggregators. An aggregator owns a replica and runs a sequence of rounds on it."""
+"""The base class of aggregators. An aggregator owns a copy of the global model and runs a sequence of rounds on it."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from loscar_core.server.config import ServerLimits
 
 
 class Aggregator:
-    """Common state of `SyncAggregator`, which serves all regular members, and `StragglerAggregator`, which serves one.
+    """Base class of the objects that run a sequence of averaging rounds on a copy of the global model.
+
+    `SyncAggregator` runs the rounds that the workers share, and `StragglerAggregator` those of one slow worker.
 
     Args:
-        replica: The state to start from. It is not copied.
+        replica: The global model to start from. It is not copied.
         config: Configuration of the run.
         limits: Limits of this server.
 
@@ -27,8 +29,8 @@ class Aggregator:
         opened_s: Time on the server's clock when that round opened.
         pause_end_s: Time on the server's clock from which workers contribute to that round.
         ended: Whether the last round is over.
-        async_applied: Inclusion entries of the stragglers' updates that the next `Commit` must announce, by
-            incarnation.
+        async_applied: Records of the slow workers' asynchronous updates that the next `Commit` must announce, by
+            the ID of the worker's process.
     """
 
     def __init__(self, replica: GlobalModelReplica, config: RunConfig, limits: ServerLimits) -> None:
@@ -43,16 +45,16 @@ class Aggregator:
 
     @property
     def memory_policy(self) -> MemoryPolicy:
-        """The memory policy for this run's model."""
+        """The memory-saving settings that apply to a model of this size."""
         return MemoryPolicy.for_model(self.replica.vector.size, self.limits.sizes)
 
     def reset_tuner(self) -> None:
-        """Restart auto-tuning from the settings of the last regular round, because the set of members has changed."""
+        """Restart the auto-tuning of round size and frequency from its last settings, because the workers changed."""
         num_parameters, last_plan = self.replica.vector.size, self.replica.history.last_regular_plan()
         self.tuner = AutoTuner(self.config, num_parameters, self.limits.sizes, last_plan)
 
     def set_open_round(self, current: RoundAccumulator, now: float) -> None:
-        """Make `current` the open round, and start its pause at `now`."""
+        """Make `current` the open round. Workers send their updates after a pause that starts at `now`."""
         self.open_round = current
         self.opened_s, self.pause_end_s = now, now + self.tuner.pause_s
 
@@ -67,10 +69,10 @@ class Aggregator:
         return round(1000 * self.tuner.pause_s)
 
     def make_commit_message(self, plan: RoundPlan, elapsed_s: float) -> Commit:
-        """Return the `Commit` for the round that was just committed, and clear `async_applied`.
+        """Return the message that announces the round just committed, and the straggler updates since the last one.
 
         Args:
-            plan: Plan of the next round.
+            plan: Settings of the next round, which the message also announces.
             elapsed_s: Run time in seconds.
         """
         replica = self.replica
@@ -81,7 +83,7 @@ class Aggregator:
         )
 
     def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
-        """Return the open round's plan and its aggregates so far, for a member that joins in the middle of it."""
+        """Return messages with the open round's settings and its averages so far, for a worker that joins mid-round."""
         if self.ended:
             return [OpenRound(make_end_of_run_plan(self.replica.position.round + 1), elapsed_s)]
         if self.open_round is None:

@@ -1,5 +1,6 @@
 """Tunes the density, the wire dtype and the frequency of rounds from measured round times.
 
+A sweep is a sequence of rounds that covers every parameter once.
 A round of b bytes takes f + s·b seconds, where f is a fixed latency (mostly the round trip) and s is the time per byte.
 Sending the whole model of B bytes takes T = s·B. If a sweep spreads the model over L rounds, it takes L·f + T, and each
 round is in flight for f + T/L. Both delays let the workers drift apart. With w = `TRANSFER_TIME_COST_WEIGHT` as the
@@ -31,7 +32,7 @@ It was measured with 4 workers, steps of 200 ms, f = 50 ms and T = 200 ms, where
 """
 
 MAX_SWEEP_LENGTH = 1024
-"""Maximum number of rounds in a sweep. The minimum is `MemoryPolicy.min_sweep_length`."""
+"""Maximum number of rounds in a sweep (one pass over all parameters). The minimum depends on the model's size."""
 
 MAX_SWEEP_STEPS = 20.0
 """Longest sweep, in steps of the fastest worker, that the tuner accepts in order to reduce the sync overhead."""
@@ -172,7 +173,7 @@ class _RoundTimer:
         self._rounds_since_decision += 1
 
     def is_due(self, now: float) -> bool:
-        """Return whether enough time and enough rounds have passed since the last decision."""
+        """Return whether enough time and enough rounds have passed since the auto-tuner's last decision."""
         if self._last_decision_s is None:
             return False
         waited_s, rounds = now - self._last_decision_s, self._rounds_since_decision
@@ -181,14 +182,14 @@ class _RoundTimer:
         return waited_s >= SLOW_TUNING_INTERVAL_S and rounds >= SLOW_TUNING_INTERVAL_ROUNDS
 
     def on_decision(self, now: float) -> None:
-        """Start the wait for the next decision."""
+        """Record that the auto-tuner has just chosen its settings, and start the wait for its next decision."""
         self._last_decision_s = now
         self._rounds_since_decision = 0
 
     def update_estimate(self, round_bytes: int) -> tuple[float, float]:
-        """Return the median round time and the fixed latency f, both in seconds.
+        """Return the median round time and the part of it that does not depend on the round's size, in seconds.
 
-        The first call after a large enough change of the round size solves for f from the times at both sizes.
+        The first call after a large enough change of the round size derives that part from the times at both sizes.
         """
         round_s = statistics.median(self._durations_s)
         if self._previous_sample is not None:
@@ -211,8 +212,8 @@ class AutoTuner:
     Args:
         config: Configuration of the run.
         num_parameters: Number of parameters of the model.
-        sizes: The server's sizes, which determine the memory policy.
-        last_plan: Plan of the last regular round of a resumed run. Tuning starts from its settings.
+        sizes: The server's size thresholds, which determine whether the model is large enough to need small rounds.
+        last_plan: Settings of the last regular round of a resumed run, from which tuning starts.
 
     Attributes:
         count: Number of coordinates in a round.
@@ -316,7 +317,11 @@ class AutoTuner:
         return max(MIN_ROUND_INTERVAL_S, min(for_overhead_s, for_longest_sweep_s))
 
     def _tune_density(self, per_byte_s: float, fixed_s: float, rtt_s: float, min_sweep_s: float) -> None:
-        """Move the sweep length towards the optimum that the module's docstring derives."""
+        """Move the number of rounds that cover the model once towards the value that minimizes the workers' drift.
+
+        More rounds pay the fixed latency `fixed_s` more often, and fewer rounds keep each update in flight for
+        longer.
+        """
         model_s = per_byte_s * payload_size(self.wire_dtype, self._num_parameters)
         length = math.sqrt(TRANSFER_TIME_COST_WEIGHT * model_s / fixed_s)
         if self._policy.prefers_small_rounds and self._tunes_pause:
@@ -334,7 +339,9 @@ class AutoTuner:
             self.pause_s = pause_s
 
     def _choose_dtype(self, per_byte_s: float, step_s: float) -> WireDtype:
-        """Return the current wire dtype, or the next narrower or wider one if `MAX_TRANSFER_STEPS_BY_DTYPE` calls for it."""
+        """Return the wire dtype to use: the next narrower one if sending the model takes too many optimizer steps,
+        the next wider one if that is fast enough too, and otherwise the current one.
+        """
         dtypes = [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
         current, margin = dtypes.index(self.wire_dtype), math.sqrt(HYSTERESIS_FACTOR)
 
@@ -371,5 +378,5 @@ def _is_within(ratio: float, factor: float) -> bool:
 
 
 def _nearest_power_of_two(length: float) -> int:
-    """Round a sweep length to a power of two, at least 1, so that sweeps of different lengths start together."""
+    """Round the number of rounds per pass over the model to a power of two, so that different passes stay aligned."""
     return 1 << max(0, round(math.log2(max(1.0, length))))

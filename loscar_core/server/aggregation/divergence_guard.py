@@ -5,8 +5,9 @@ the worker's own recent updates or larger than any difference in step counts cou
 workers, such as a restart of the learning rate schedule, is therefore no outlier.
 
 A worker with an outlier is quarantined. Its contributions are acknowledged but have no weight. Because a worker
-subtracts what it has sent from its model, this resets the worker to the global model within one sweep. The quarantine
-ends after a sweep without outliers. If the outliers continue, the worker has diverged and is disconnected.
+subtracts what it has sent from its model, this resets the worker to the global model within one sweep (the rounds
+that cover every parameter once). The quarantine ends after a sweep without outliers. If the outliers continue, the
+worker has diverged and is disconnected.
 
 The guard protects against accidents. It is no defense against a worker that deliberately stays below the limit.
 """
@@ -52,7 +53,10 @@ MAX_QUARANTINE_STEPS, MAX_QUARANTINE_SWEEPS = 300, 4.0
 
 @dataclass(slots=True)
 class WorkerQuarantine:
-    """State of a quarantined worker. Its `steps` and `sweeps` count from the first outlier."""
+    """State of a worker whose updates are discarded because it has sent an outlier (a far too large update).
+
+    `steps` counts its optimizer steps and `sweeps` the passes over all parameters since the first outlier.
+    """
 
     steps: int = 0
     sweeps: float = 0.0
@@ -61,13 +65,13 @@ class WorkerQuarantine:
 
     @property
     def has_recovered(self) -> bool:
-        """Whether every coordinate was reset, and several steps were taken, since the last outlier."""
+        """Whether all parameters were reset, and several steps were taken, since the worker's last oversized update."""
         enough_steps = self.steps - self.last_outlier_steps >= MIN_QUARANTINE_STEPS
         return enough_steps and self.sweeps - self.last_outlier_sweeps >= 1
 
     @property
     def has_diverged(self) -> bool:
-        """Whether the outliers have continued for too long."""
+        """Whether the worker has kept sending oversized updates for so long that it must be disconnected."""
         return self.last_outlier_steps >= MAX_QUARANTINE_STEPS and self.last_outlier_sweeps >= MAX_QUARANTINE_SWEEPS
 
 
@@ -120,7 +124,7 @@ class _SizeHistory:
 
 
 class DivergenceGuard:
-    """Decides which workers are quarantined.
+    """Detects workers that send outliers (far too large updates), and quarantines them: their updates get no weight.
 
     Args:
         factor: How many times larger than usual an outlier is. Infinity disables the guard.
@@ -153,7 +157,9 @@ class DivergenceGuard:
         fraction: float,
         coverage: float,
     ) -> None:
-        """Examine the updates of one bucket, and start or end quarantines.
+        """Compare the sizes of the workers' updates for one bucket (a range of values) with their usual sizes.
+
+        A worker with a far too large update is quarantined: its updates get no weight until they are normal again.
 
         Args:
             rms_by_worker: Root mean square of each update that is not zero, by worker name.
@@ -195,7 +201,10 @@ class DivergenceGuard:
         return new_steps
 
     def _compare(self, name: str, peer: tuple[float, str] | None, num_values: int) -> tuple[float, float]:
-        """Return the size of the peer's update scaled to this worker's steps, and the largest plausible size."""
+        """Return the size of another worker's update scaled to this worker's steps, and the largest plausible size.
+
+        `peer` is the update size and the name of a typical other worker, or None if there is no other worker.
+        """
         if peer is None:
             return 0.0, math.inf
         size, peer_name = peer
@@ -222,7 +231,10 @@ class DivergenceGuard:
         return own.loss <= other.loss + LOSS_TOLERANCE * abs(other.loss)
 
     def _update_quarantine(self, name: str, new_steps: int, fraction: float, outlier_ratio: float | None) -> None:
-        """Start, extend or end the worker's quarantine. `outlier_ratio` is None for an update of normal size."""
+        """Start, extend or end the period in which a worker's updates are discarded as too large.
+
+        `outlier_ratio` is the latest update's size relative to the usual size, or None if its size is normal.
+        """
         state = self.quarantined.get(name)
         if state is None:
             self.quarantined[name] = WorkerQuarantine()

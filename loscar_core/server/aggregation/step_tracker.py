@@ -1,7 +1,8 @@
 """Measures how much work each worker has done recently, from the step counts in its contributions.
 
-Time is measured in sweeps: a round that covers a tenth of the model advances the clock by 0.1. The weights therefore
-depend only on the messages and not on their arrival times, and runs with a fixed pace stay reproducible.
+Time is measured in sweeps (passes over all parameters): a round that covers a tenth of the model advances the clock by
+0.1. The workers' weights therefore depend only on the messages and not on their arrival times, and runs with a fixed
+sync schedule stay reproducible.
 
 All workers are compared over a window of the same length. It spans one sweep, which is the work that a contribution
 contains. If rounds are so frequent that a sweep has few steps, the window is longer, because otherwise a worker that
@@ -27,7 +28,7 @@ _CLOCK, _STEPS = itemgetter(0), itemgetter(1)
 
 @dataclass(slots=True)
 class WorkerStepHistory:
-    """Recent step counts of one worker process.
+    """Recent step counts of one worker process. The clock counts sweeps (passes of the rounds over all parameters).
 
     Attributes:
         incarnation: Identity of the process.
@@ -63,7 +64,7 @@ class WorkerStepHistory:
             self.stepped_at = clock
 
     def sweeps_for(self, steps: int) -> float:
-        """Return how many sweeps the last `steps` steps took, or infinity if the history has fewer steps."""
+        """Return how many sweeps (passes over all parameters) the last `steps` steps took, or infinity if unknown."""
         start = self.total_steps - steps
         index = bisect_right(self.history, start, key=_STEPS)
         if index == 0:
@@ -72,7 +73,7 @@ class WorkerStepHistory:
         return self.history[-1][0] - before - (after - before) * (start - steps_before) / (steps_after - steps_before)
 
     def steps_in_window(self, window: float) -> float:
-        """Return the number of steps in the `window` sweeps before the last contribution."""
+        """Return the worker's optimizer steps in the `window` passes over all parameters before its last update."""
         start = self.history[-1][0] - window
         index = bisect_right(self.history, start, key=_CLOCK)
         if index == 0:
@@ -96,7 +97,7 @@ class WorkerStepTracker:
         return self._clock - self._window_start
 
     def on_round_opened(self, fraction: float, names: Collection[str]) -> None:
-        """Advance the clock by the `fraction` of the model that a new round covers, and forget all other workers."""
+        """Advance the clock by the `fraction` of the model that a new round covers. Forget workers not in `names`."""
         self._clock += fraction
         self._round_fraction = fraction
         self.records = {name: self.records[name] for name in names if name in self.records}
@@ -138,7 +139,7 @@ class WorkerStepTracker:
             record.loss = loss
 
     def recent_steps(self, name: str) -> float | None:
-        """Return the worker's steps in the window, or None if it has not contributed to this server yet."""
+        """Return the worker's optimizer steps in a recent period of equal length for all workers; None if unknown."""
         record = self.records.get(name)
         return None if record is None else record.steps_in_window(self._window)
 
@@ -148,6 +149,6 @@ class WorkerStepTracker:
         return record.late_scale if record is not None and self._clock < record.late_until else 1.0
 
     def is_idle(self, name: str) -> bool:
-        """Return whether the worker has reported that it took no step during a whole window."""
+        """Return whether the worker took no step during the whole recent period over which speeds are compared."""
         record = self.records.get(name)
         return record is not None and record.seen_at - record.stepped_at >= self._window

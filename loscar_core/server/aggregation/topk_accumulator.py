@@ -27,7 +27,7 @@ from loscar_core.server.aggregation.update_rule import aggregate
 
 @dataclass(slots=True)
 class _SparseUpload:
-    """One member's contribution to a bucket while its chunks arrive. `sparse` is None if it is a resend."""
+    """One worker's sparse update for a range of coordinates while its chunks arrive. `sparse` is None for a resend."""
 
     sparse: SparseBucket | None
     filled: int = 0
@@ -41,7 +41,7 @@ class _SparseUpload:
 
 @dataclass(slots=True)
 class _ClosedBucket:
-    """The coordinates that a closed bucket changes, with their new values and their new residual."""
+    """The result of averaging one range of a top-k round: changed coordinates, new values and quantization errors."""
 
     indices: Indices
     values: Floats
@@ -49,10 +49,10 @@ class _ClosedBucket:
 
 
 class TopKAccumulator(RoundAccumulator):
-    """Accumulates a top-k round. It takes the same arguments as `RoundAccumulator`.
+    """Accumulates the workers' updates for a top-k round, in which each worker selects its own coordinates.
 
-    `indexer`, `new_values` and `new_residual` are valid only after the last bucket is closed, because the changed
-    coordinates are not known before.
+    The attributes with the result (`indexer`, `new_values` and `new_residual`) are valid only after all values have
+    been averaged, because the changed coordinates are not known before.
     """
 
     def __init__(self, plan: RoundPlan, *args: Any) -> None:
@@ -106,7 +106,7 @@ class TopKAccumulator(RoundAccumulator):
         return True
 
     def _check_total(self, slot: int, bucket: Bucket, total: int) -> None:
-        """Check that a member announces a number of values with which its buckets can add up to the plan's count."""
+        """Check that a worker which announces `total` values in this range can still send exactly k in the round."""
         announced = self._totals.get(slot, {})
         unannounced = self._expected_count - sum(announced.values()) - total
         remaining_capacity = sum(
@@ -120,7 +120,7 @@ class TopKAccumulator(RoundAccumulator):
             )
 
     def _check_resent_chunk(self, state: BucketSum, slot: int, message: Contribution) -> None:
-        """Check that a resent contribution has the same indices and values as the original (R6)."""
+        """Check that an update which a worker sends a second time has the same indices and values as the first time."""
         bucket = state.bucket
         key = bucket.index, slot
         total = self._totals[slot][bucket.index]
@@ -137,7 +137,7 @@ class TopKAccumulator(RoundAccumulator):
                 raise MalformedMessageError(f"bucket {bucket.index} was resent with different bytes")
 
     def _iter_updates_on_union(self, state: BucketSum, union: Indices) -> Iterator[Floats]:
-        """Yield each contribution to a bucket in slot order, padded with zeros to the coordinates in `union`."""
+        """Yield each worker's sparse update in `state`, padded with zeros to the coordinates in `union`."""
         for slot in sorted(state.received):
             update = np.zeros(union.size, np.float32)
             update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.decoded[slot]
@@ -182,7 +182,7 @@ class TopKAccumulator(RoundAccumulator):
         return chunks
 
     def _concatenate_results(self) -> None:
-        """Concatenate the results of all closed buckets, in the order of their coordinates."""
+        """Concatenate the results of all averaged coordinate ranges into the result of the whole round."""
         closed = [self._closed[bucket.index] for bucket in self.parameter_buckets]
         self.indexer = np.concatenate([result.indices for result in closed])
         self.new_values = np.concatenate([result.values for result in closed])

@@ -42,15 +42,19 @@ because they also multiply the component on which all workers agree."""
 
 @dataclass(frozen=True, slots=True)
 class BucketWeights:
-    """Weights of the contributions to one bucket. The tuples have one entry per contribution, in slot order.
+    """Weights of the workers' updates for one bucket (a range of values that is averaged as a unit).
+
+    The tuples have one entry per update, in the order of the workers' indices.
 
     Attributes:
-        scales: Factor by which each contribution is multiplied first. It is 0 for a contribution that the divergence
-            guard excludes, below 1 after a long absence, and otherwise 1.
-        total_weight: Σ sᵢ⁴, including workers that did not contribute to this bucket; n for the plain mean.
-        speeds: sᵢ in [0, 1], or None for the plain mean.
-        min_weight: Factor of the second term of L: 1/n, or 0 for the stale update of a straggler.
-        extrapolates: Whether ρ may exceed 1.
+        scales: Factor by which each update is multiplied first. It is 0 for an update that is discarded as too
+            large, below 1 after a long absence, and otherwise 1.
+        total_weight: Sum of the fourth powers of the speeds, including workers that did not contribute to this
+            bucket; the number of workers for the plain mean.
+        speeds: Each worker's speed relative to the fastest, in [0, 1], or None for the plain mean.
+        min_weight: Factor that turns the sum of the updates' norms into a lower bound of the target norm: 1/n for n
+            workers, or 0 for the stale update of a straggler.
+        extrapolates: Whether the result may be lengthened to make up for updates that point in different directions.
     """
 
     scales: tuple[float, ...]
@@ -89,7 +93,7 @@ def _block_norms(values: np.ndarray) -> Floats:
 def aggregate(
     weights: BucketWeights, updates: Iterable[Floats], size: int, known_norms: Sequence[Floats | None] | None = None
 ) -> Floats:
-    """Combine the updates of one bucket by the rule in the module's docstring, or by the plain mean.
+    """Combine the workers' updates for one bucket (a range of values) by a speed-weighted, rescaled or a plain mean.
 
     Args:
         weights: Weights of the updates.

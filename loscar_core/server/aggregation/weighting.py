@@ -20,11 +20,11 @@ MIN_RELATIVE_WORKER_SPEED = 0.01
 
 
 class ContributionWeighting:
-    """Weights of one run on one server.
+    """Computes each worker's weight in the average from its recent speed, and gives diverging workers no weight.
 
     Args:
         aggregation: The run's aggregation rule.
-        divergence_factor: Factor of the divergence guard.
+        divergence_factor: How many times larger than usual an update must be to be discarded.
         num_parameters: Number of parameters of the model.
         merge_precision: Relative error with which workers merge an average.
     """
@@ -43,7 +43,7 @@ class ContributionWeighting:
         self.guard.retain_workers(names)
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
-        """Return each worker's fraction of the recent steps. Quarantined workers are left out."""
+        """Return each worker's fraction of the recent steps, leaving out workers whose updates are being discarded."""
         steps = {name: self.work.recent_steps(name) or 0.0 for name in workers if name not in self.guard.quarantined}
         total = sum(steps.values())
         return {name: count / total for name, count in steps.items() if count}
@@ -56,14 +56,14 @@ class ContributionWeighting:
         bucket: Bucket,
         rms_by_worker: Mapping[str, float],
     ) -> BucketWeights:
-        """Run the divergence guard on a bucket that is being closed, and return the weights of its contributions.
+        """Check the workers' updates for one bucket for divergence, and return their weights in the average.
 
         Args:
-            plan: Plan of the round.
+            plan: Settings of the round.
             workers: Names of all workers that count in the round, including stragglers and recently absent workers.
                 A worker that only the previous server knew has an empty name.
             stragglers: Names of the workers that have asynchronous rounds.
-            bucket: The bucket.
+            bucket: The range of the round's values that is about to be averaged.
             rms_by_worker: Root mean square of each contribution by worker name, in slot order; 0 if it has no values.
         """
         if not bucket.is_buffer:

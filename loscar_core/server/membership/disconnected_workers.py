@@ -49,7 +49,7 @@ class DisconnectedWorkers:
                 self._by_name[name] = worker_id
 
     def matching_worker_ids(self, member: Member) -> set[bytes]:
-        """Return the IDs of the disconnected workers that match the member's worker ID or name."""
+        """Return the IDs of the disconnected workers that have the same worker ID or name as the connected `member`."""
         return {member.worker_id, self._by_name.get(member.name, b"")} & self._absences.keys()
 
     def remove(self, member: Member) -> None:
@@ -58,10 +58,12 @@ class DisconnectedWorkers:
             self._by_name.pop(self._absences.pop(worker_id).name, None)
 
     def on_round_opened(self, workers: Collection[Member], round_: int, now: float) -> None:
-        """Update the absences when the round after `round_` opens, given all connected `workers`.
+        """Update the list of disconnected workers when the round after `round_` opens, given all connected
+        `workers`.
 
-        Active members and workers that did not reconnect in time are forgotten. If any worker has returned, the count
-        of rounds restarts for the remaining ones, since the returned worker's progress was made alongside them.
+        Workers that are active again or did not reconnect in time are forgotten. The others count in the divisor of
+        the mean until the rounds have covered the model once. That period restarts if any worker has returned, since
+        the returned worker trained alongside them.
         """
         expected = self.reconnect_deadlines(now)
         num_absent = len(self._absences)

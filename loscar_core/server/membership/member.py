@@ -1,6 +1,6 @@
 """The server's record of one connected worker.
 
-A member is one stream, identified by its name and incarnation (R10). It has two states, each with a table of allowed
+A member is one stream, identified by its name and process ID. It has two states, each with a table of allowed
 transitions: `MemberState` says how it participates in rounds, and `ReplicationState` says what the server sends to it.
 An active member is always in the replication state `READY`.
 
@@ -56,12 +56,12 @@ MEMBER_TRANSITIONS: dict[MemberState, set[MemberState]] = {
 
 
 class ReplicationState(Enum):
-    """The data that the server sends to keep a member's replica up to date."""
+    """What the server is sending to keep a worker's copy of the global model up to date."""
 
     PAUSED = auto()
-    """Nothing. The member gets a catch-up once its outbox is empty."""
+    """Nothing. The worker is sent what it has missed once its send queue is empty."""
     SENDING_SNAPSHOT = auto()
-    """A snapshot, interleaved with the aggregates and commits of new rounds."""
+    """Values of the global model, interleaved with the aggregates and commits of new rounds."""
     STREAMING = auto()
     """The aggregates and commits of new rounds. The member has yet to report that it is ready."""
     READY = auto()
@@ -90,7 +90,7 @@ class CallerIdentity:
 
     Attributes:
         address: The peer's host; empty in a simulation.
-        join_url_name: The name of the peer's join URL; empty if the server issues none.
+        join_url_name: The name of the URL with credentials by which the peer joined; empty if the server issues none.
         may_stop: Whether the peer may stop the run.
     """
 
@@ -126,7 +126,9 @@ class SnapshotTransfer:
 
 @dataclass(slots=True)
 class ReplicationProgress:
-    """The server's knowledge of a member's replica and outbox, like a follower's progress in Raft.
+    """Tracks how up to date a worker's copy of the global model is, like a follower's progress in Raft.
+
+    A snapshot is a transfer of the global model's values, and the outbox is the queue of messages for the worker.
 
     Attributes:
         state: The data that is being sent.
@@ -156,13 +158,13 @@ class ReplicationProgress:
     load_deadline_s: float = -math.inf
 
     def on_round_queued(self, round_: int, num_bytes: int) -> None:
-        """Record that the aggregate and the commit of a round were added to the outbox."""
+        """Record that the aggregate and the commit of a round were added to the worker's send queue."""
         self.sent_round = round_
         self.backlog_rounds += 1
         self.backlog_bytes += num_bytes
 
     def on_outbox_empty(self) -> None:
-        """Record that the outbox is empty."""
+        """Record that all messages that were queued for the worker have been sent."""
         self.backlog_rounds = self.backlog_bytes = 0
         self.resync_sent = False
 
@@ -173,7 +175,7 @@ class ReplicationProgress:
         self.chunk_bytes = chunk_bytes
 
     def extend_lease_until(self, deadline_s: float) -> None:
-        """Keep the member's lease alive until this server time, or until it acknowledges its snapshot."""
+        """Keep the worker from timing out until this server time, or until it confirms that it has loaded the model."""
         self.load_deadline_s = deadline_s
 
 
@@ -186,7 +188,7 @@ class MemberStats:
         last_contribution_s: Time of its latest contribution message.
         rounds_contributed: Number of rounds that received its complete contribution.
         rounds_missed: Number of rounds that were committed without it although it was active.
-        num_demotions: Number of times that it became a straggler.
+        num_demotions: Number of times that it was switched to asynchronous updates for being slow.
         latency_s: Median time from the end of a round's sync interval to its complete contribution; 0 if unknown.
         recent_latency_s: Median of the last three latency samples, which ignores a single outlier.
         merged_round: Last round that the worker reported as merged into its local model.
@@ -225,7 +227,7 @@ class MemberStats:
         self.recent_latency_s = previous.recent_latency_s
 
     def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None, now: float) -> None:
-        """Store a heartbeat. `committed_round` is the last round of the member's aggregator, if there is one."""
+        """Store a worker's heartbeat. Its staleness is measured against `committed_round`, unless that is None."""
         self.merged_round = heartbeat.round
         self.report = heartbeat.report
         self.speed.on_report(heartbeat.report, now)
@@ -255,15 +257,15 @@ class Member:
     Attributes:
         peer: The transport's ID of the stream.
         hello: The stream's first message.
-        slot: The worker's index in rosters and contributor bitmaps.
+        slot: The worker's index in the run.
         last_seen_s: Server time at which its lease was last renewed.
         caller: Its address and permissions.
         state: The way in which it participates in rounds.
-        replication: The state of its replica and outbox.
+        replication: How up to date its copy of the global model is, and what is queued for it.
         stats: Its counters and measurements.
         straggler_aggregator: The aggregator of its asynchronous rounds; None unless it is a straggler.
-        is_contributing: Whether it has contributed since it joined or last missed a round (R11).
-        stop_acked: Whether it has requested the end of the run, or repeated such a request (R16).
+        is_contributing: Whether it has contributed since it joined or last missed a round.
+        stop_acked: Whether it has requested the end of the run, or repeated such a request.
     """
 
     peer: int
@@ -297,7 +299,7 @@ class Member:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the member's replica is up to date, so that a synchronous round may include it."""
+        """Whether the worker's copy of the global model is up to date, so that a synchronous round may include it."""
         return self.replication.state is ReplicationState.READY
 
     @property
@@ -306,7 +308,7 @@ class Member:
         return self.replication.state is not ReplicationState.PAUSED
 
     def deadline_s(self, limits: ServerLimits, size_ratio: float = 1.0) -> float:
-        """Return how many seconds a round waits for this member after its sync interval.
+        """Return how many seconds a round waits for this member once the workers are due to send their updates.
 
         Args:
             limits: The server's timeouts.
@@ -320,25 +322,25 @@ class Member:
     # Participation
 
     def become_joining(self) -> None:
-        """Reset the member, because the server has discarded the replica that it was following."""
+        """Treat the worker as newly joined, because the server has discarded the model state that it was following."""
         self._stop_streaming()
         self._set_state(MemberState.JOINING)
         self.straggler_aggregator = None
 
     def become_active(self) -> None:
-        """Let the open round wait for the member, which must be ready."""
+        """Let the open round wait for this worker, whose copy of the global model must be up to date."""
         assert self.is_ready
         self._set_state(MemberState.ACTIVE)
 
     def become_suspended(self) -> None:
-        """Exclude the member from rounds until it reports again that it is ready."""
+        """Exclude the worker from rounds until it reports again that its copy of the global model is up to date."""
         if self.state is MemberState.ACTIVE:
             self._set_state(MemberState.SUSPENDED)
         if self.is_ready:
             self._set_replication(ReplicationState.STREAMING)
 
     def become_straggler(self, aggregator: Aggregator) -> None:
-        """Move the member to the asynchronous rounds of `aggregator`."""
+        """Move a slow worker from the shared rounds to asynchronous rounds of its own, which `aggregator` runs."""
         self.become_suspended()
         self._set_state(MemberState.STRAGGLER)
         self.straggler_aggregator = aggregator
@@ -347,11 +349,11 @@ class Member:
         self._set_state(MemberState.GONE)
 
     def mark_contributing(self) -> None:
-        """Let the next round include the member as soon as it is ready."""
+        """Let new rounds include the worker as soon as its copy of the global model is up to date."""
         self.is_contributing = True
 
     def mark_lagging(self) -> None:
-        """Leave the member out of new rounds until it sends a contribution again (R11)."""
+        """Leave the worker out of new rounds until it sends an update again."""
         self.is_contributing = False
 
     def on_contribution(self, now: float) -> None:
@@ -382,7 +384,11 @@ class Member:
     # Replication
 
     def start_streaming(self, round_: int, transfer: SnapshotTransfer | None) -> None:
-        """Begin a catch-up: the member is sent `transfer`, if it lacks any values, and all rounds after `round_`."""
+        """Start bringing the worker up to date: send it the model values in `transfer`, and all rounds after
+        `round_`.
+
+        `transfer` is None if the worker lacks no values.
+        """
         self.become_suspended()
         self._set_replication(ReplicationState.STREAMING if transfer is None else ReplicationState.SENDING_SNAPSHOT)
         progress = self.replication
@@ -393,12 +399,12 @@ class Member:
         progress.backlog_rounds = progress.backlog_bytes = 0
 
     def finish_snapshot(self) -> None:
-        """Record that the last chunk of the snapshot was queued."""
+        """Record that the last chunk of the global model's values was queued for the worker."""
         self._set_replication(ReplicationState.STREAMING)
         self.replication.transfer = None
 
     def acknowledge_snapshot(self, round_: int) -> None:
-        """Record that the member has applied its catch-up and reached `round_`."""
+        """Record that the worker has loaded the model values that it lacked, and is now at `round_`."""
         self.stats.merged_round = round_
         self.replication.snapshot_acked = True
 
@@ -408,11 +414,11 @@ class Member:
         self.replication.chunk_size = 0
 
     def pause_streaming(self, replica: GlobalModelReplica, min_chunk_size: int) -> None:
-        """Stop sending rounds to a member that cannot keep up. It gets a catch-up once its outbox is empty.
+        """Stop sending rounds to a worker that cannot keep up. It gets what it missed once its send queue is empty.
 
         Args:
-            replica: The server's replica, whose position is recorded with an interrupted snapshot.
-            min_chunk_size: Lower bound of the number of values per snapshot message.
+            replica: The server's global model, whose term and round are recorded if a model transfer is interrupted.
+            min_chunk_size: Lower bound of the number of values per message when that transfer resumes.
         """
         progress = self.replication
         if (transfer := progress.transfer) is not None:
@@ -424,7 +430,7 @@ class Member:
         self._stop_streaming()
 
     def require_resync(self) -> None:
-        """Stop sending rounds, and schedule a full snapshot for when the member's outbox is empty."""
+        """Stop sending rounds to the worker, and send it the whole global model once its send queue is empty."""
         self._stop_streaming()
         self.replication.sent_round = 0
 

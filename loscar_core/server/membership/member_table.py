@@ -1,4 +1,4 @@
-"""The server's table of members, with their names, slots and leases, and a log of the members that have left."""
+"""The server's table of connected workers, with their names, indices and leases, and a log of those that have left."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class DepartureLog:
 
 
 class NameRegistry:
-    """Assigns a unique name to each member (R10)."""
+    """Assigns a unique name to each member."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, Member] = {}
@@ -128,10 +128,10 @@ class NameRegistry:
 
 
 class WorkerSlotTable:
-    """Assigns slots to members, and reserves the slot of a departed worker for its return.
+    """Assigns each worker a slot (its index in the run), and reserves the slot of a departed worker for its return.
 
     Attributes:
-        roster: The incarnation in each slot as of the open round. A change replaces the list instead of mutating it.
+        roster: The ID of the process in each slot as of the open round. The list is replaced, never mutated.
     """
 
     def __init__(self) -> None:
@@ -141,7 +141,7 @@ class WorkerSlotTable:
         self._pending: dict[int, bytes] = {}  # Roster entries that change when the next round opens.
 
     def other_worker_in_slot(self, slot: int, name: str) -> str | None:
-        """Return the name of a worker other than `name` that occupies or has reserved `slot`, if there is one."""
+        """Return the name of a worker other than `name` that holds or has reserved the worker index `slot`, if any."""
         if self._names.get(slot, name) != name:
             return self._names[slot]
         reservation = self._reserved.get(slot)
@@ -151,7 +151,7 @@ class WorkerSlotTable:
         return {name for name, expiry_s in self._reserved.values() if expiry_s > now}
 
     def assign(self, hello: Hello) -> int:
-        """Give a worker the slot that it requests, or else its reserved slot, or else the lowest free slot."""
+        """Give a worker its index in the run: the one it requests, or else its reserved one, or the lowest free one."""
         slot = self._choose(hello)
         self._reserved.pop(slot, None)
         self._names[slot] = hello.name
@@ -162,7 +162,10 @@ class WorkerSlotTable:
         return slot
 
     def release(self, slot: int, expiry_s: float, capacity: int) -> None:
-        """Reserve a slot for its last holder. At most `capacity` stay reserved, since they enlarge every bitmap."""
+        """Free the worker index `slot`, but reserve it for its last holder until `expiry_s`.
+
+        At most `capacity` indices stay reserved, since each enlarges the rounds' bitmaps of contributors.
+        """
         self._reserved[slot] = (self._names.pop(slot), expiry_s)
         while len(self._reserved) > capacity:
             del self._reserved[next(iter(self._reserved))]
@@ -171,7 +174,7 @@ class WorkerSlotTable:
         self._reserved = {slot: (name, until_s) for slot, (name, until_s) in self._reserved.items() if until_s > now}
 
     def apply_roster_changes(self) -> RosterChange | None:
-        """Enter new slot holders into the roster before a round opens, and return the change, if there is any."""
+        """Update the roster (the process at each worker index) before a round opens, and return the change, if any."""
         if not self._pending:
             return None
         self.roster = self.roster + [None] * (max(self._pending) + 1 - len(self.roster))
@@ -195,10 +198,10 @@ class MemberTable:
 
     Attributes:
         by_peer: The members by stream ID.
-        slots: The assignment of slots.
+        slots: The assignment of indices to workers.
         departures: The history of ended streams.
         chunk_bytes: Size of the aggregate messages that are broadcast to the members.
-        join_wait_start_s: Server time of the latest join, or at which the server obtained its replica if that is later.
+        join_wait_start_s: Server time of the latest join, or at which the server got the global model, if later.
         first_loss_s: Server time at which a worker was first absent after all expected workers had joined, or None.
     """
 
@@ -220,21 +223,24 @@ class MemberTable:
 
     @property
     def roster(self) -> list[bytes | None]:
-        """The incarnation in each slot as of the open round."""
+        """The ID of the worker process at each worker index, as of the open round."""
         return self.slots.roster
 
     def workers(self) -> list[Member]:
-        """Return all members, ordered by slot. The caller must not modify the list."""
+        """Return all connected workers, ordered by their index in the run. The caller must not modify the list."""
         if self._sorted_by_slot is None:
             self._sorted_by_slot = sorted(self.by_peer.values(), key=lambda member: member.slot)
         return self._sorted_by_slot
 
     def active(self) -> list[Member]:
-        """Return the active members, ordered by slot."""
+        """Return the workers that take part in the open round, ordered by their index in the run."""
         return [member for member in self.workers() if member.state is MemberState.ACTIVE]
 
     def available(self) -> list[Member]:
-        """Return the members for a new round: the ready ones that contribute (R11), or all ready ones if none does."""
+        """Return the workers for a new round: those with an up-to-date copy of the global model.
+
+        Workers that have sent no update since they joined or missed a round are left out, unless no other remains.
+        """
         ready = [member for member in self.workers() if member.is_ready]
         return [member for member in ready if member.is_contributing] or ready
 
@@ -258,10 +264,10 @@ class MemberTable:
         """Check that a worker may join, and return its hello with the name that it gets.
 
         Raises:
-            MalformedMessageError: If the incarnation is invalid or another worker's, or the position has no term.
-            SupersededError: If a newer process has replaced this incarnation.
-            RejectedError: If the server is full, or the name or the requested slot belongs to another worker.
-            ConfigError: If the name, the slot or the incarnation is not an allowed value.
+            MalformedMessageError: If the process ID is invalid or another worker's, or a round has no term.
+            SupersededError: If a newer process has replaced this one.
+            RejectedError: If the server is full, or the name or the requested worker index belongs to another worker.
+            ConfigError: If the name, the worker index or the process ID is not an allowed value.
         """
         if len(hello.incarnation) != INCARNATION_ID_BYTES:
             raise MalformedMessageError(
@@ -305,7 +311,7 @@ class MemberTable:
         return member
 
     def remove(self, member: Member, reason: LeaveReason, detail: str, now: float) -> Departure:
-        """Remove a member, and reserve its slot for `slot_ttl_s`."""
+        """Remove a worker, and reserve its index in the run for a limited time in case it returns."""
         del self.by_peer[member.peer], self._by_last_seen[member.peer]
         self._names.remove(member)
         self._sorted_by_slot = None
@@ -333,7 +339,7 @@ class MemberTable:
         self._by_last_seen.move_to_end(member.peer)
 
     def renew_leases_while_loading_model(self, now: float) -> None:
-        """Renew the expired leases of members that are allowed to be silent while they load a snapshot."""
+        """Renew the expired leases of workers that are allowed to be silent while they load the global model."""
         for member in self.expired(now):
             if not member.replication.snapshot_acked and now < member.replication.load_deadline_s:
                 self.renew_lease(member, now)

@@ -1,4 +1,4 @@
-"""The majority rule that prevents two servers from continuing the same run (R9).
+"""The majority rule that prevents two servers from continuing the same run (rule R9 in proto/SPEC.md).
 
 The rule applies only if workers know several server addresses. A round then closes only with contributions from at
 least half of the voters of each of the last two committed rounds. A server that takes over a run needs more than half
@@ -6,7 +6,7 @@ of the last round's voters. A server whose workers have moved elsewhere can ther
 
 The voters of a round are the processes that contributed to it. A restarted process does not know whether its
 predecessor moved to another server, so it inherits the vote only after it has probed all other addresses without
-finding the run (R18).
+finding the run (rule R18).
 """
 
 from __future__ import annotations
@@ -28,13 +28,16 @@ MAX_REMEMBERED_REDIRECTS = 4096
 
 @dataclass(slots=True)
 class Voters:
-    """The voters of one round: the known incarnations by worker name, and the total number of voters."""
+    """The worker processes that contributed to one round and so count for a quorum: IDs by name, and their number."""
 
     incarnations: dict[str, bytes]
     size: int
 
     def count_votes(self, members: Collection[Member], limit: Position) -> int:
-        """Return how many of `members` hold a vote according to `can_vote_for` with this `limit`."""
+        """Return how many of `members` are voters of this round, or restarted processes that inherit a vote.
+
+        A process inherits a vote if it found no other server with the run at the term and round `limit` or beyond.
+        """
         candidates = [(self.incarnations.get(member.name), member) for member in members]
         return sum(
             incarnation is not None and can_vote_for(incarnation, member, limit) for incarnation, member in candidates
@@ -42,16 +45,17 @@ class Voters:
 
 
 def can_vote_for(incarnation: bytes, member: Member, limit: Position) -> bool:
-    """Return whether `member` holds the vote of `incarnation`, an earlier or the current process of its worker.
+    """Return whether `member` may cast the quorum vote of the process with the ID `incarnation`.
 
-    A later process holds the vote only if it probed the other addresses and found no run at `limit` or beyond.
+    It may if it is that process. A restarted process of the same worker may only if it has probed the other server
+    addresses and found no run at the term and round `limit` or beyond.
     """
     probed = member.hello.probed_position
     return incarnation == member.incarnation or (probed is not None and probed < limit)
 
 
 class Quorum:
-    """Tracks the voters of the last rounds, and since when too few of them have been connected.
+    """Tracks the voters (the workers that contributed to the last rounds), and whether enough of them are connected.
 
     Args:
         limits: This server's timeouts.
@@ -73,11 +77,15 @@ class Quorum:
         self.has_other_servers |= hello.other_servers
 
     def requires_majority(self, position: Position) -> bool:
-        """Return whether resuming from `position` needs a majority, which `--without-majority` can waive."""
+        """Return whether resuming from this term and round needs a majority, which `--without-majority` can waive."""
         return self.has_other_servers and self._limits.minority != position
 
     def try_take_over(self, state: GlobalModelReplica, members: Collection[Member]) -> bool:
-        """Return whether `members` may resume the run from a recovered replica, and if so make them the voters."""
+        """Return whether `members` may resume the run from the recovered model `state`, and if so make them the
+        voters.
+
+        If other servers exist, they must include a majority of the workers that contributed to its last round.
+        """
         position = state.position
         last_voters = state.inclusion.workers_last_included_in(position.round)
         next_position = replace(position, round=position.round + 1)
@@ -94,16 +102,16 @@ class Quorum:
         return True
 
     def on_round_opened(self, members: Mapping[int, Member]) -> None:
-        """Record the participants of a new round, given by slot."""
+        """Record the participants of a new round, given by worker index."""
         self._participants = dict(members)
         self._lost_since_s = None
 
     def on_member_returned(self, member: Member) -> None:
-        """Record that a participant has reconnected, since its new hello may report new probes."""
+        """Record that a worker of the open round has reconnected, perhaps with news about the other servers."""
         self._participants[member.slot] = member
 
     def on_commit(self, slots: Iterable[int]) -> None:
-        """Make the contributors in `slots` the voters of the round that was just committed."""
+        """Record the indices of the workers that contributed to the committed round. They form the next quorums."""
         incarnations = {self._participants[slot].name: self._participants[slot].incarnation for slot in slots}
         self._recent_voters = [*self._recent_voters[-1:], Voters(incarnations, len(incarnations))]
 
@@ -139,11 +147,15 @@ class Quorum:
 
     @property
     def _probe_limit(self) -> Position:
-        """The start of the next term. A run that a probe found in this term is this server's, under another address."""
+        """The start of the next term. A run that a worker found at an earlier term or round is no sign of a
+        takeover.
+
+        In particular, a run in the current term is this server's own, reached under another address.
+        """
         return Position(self._terms.current + 1)
 
     def has_quorum(self, members: Collection[Member]) -> bool:
-        """Return whether `members` hold at least half of the votes of each of the last two rounds."""
+        """Return whether `members` include at least half of the contributors of each of the last two rounds."""
         return all(2 * voters.count_votes(members, self._probe_limit) >= voters.size for voters in self._recent_voters)
 
     def may_continue(self, members: Collection[Member]) -> bool:
@@ -151,7 +163,7 @@ class Quorum:
         return not self.has_other_servers or self.has_quorum(members)
 
     def may_commit_round(self, slots: Collection[int]) -> bool:
-        """Return whether the open round may close with contributions from `slots`, which become the next voters."""
+        """Return whether the workers with the indices `slots` are a quorum for committing the open round."""
         return not self.has_other_servers or (
             len(slots) > 0 and self.has_quorum([self._participants[slot] for slot in slots])
         )
@@ -168,7 +180,7 @@ class Quorum:
         self._lost_since_s = None
 
     def failover_redirect_deadline(self) -> float | None:
-        """Return when to send the members to their other addresses, or None while there is a quorum."""
+        """Return when to tell the workers to try their other server addresses, or None while there is a quorum."""
         if self._lost_since_s is None:
             return None
         limits = self._limits

@@ -1,4 +1,4 @@
-"""Tracks terms. Each server process opens a new term to distinguish its rounds from those of other servers (R4)."""
+"""Tracks terms. Each server process opens a new term to distinguish its rounds from those of other servers."""
 
 from __future__ import annotations
 
@@ -65,10 +65,10 @@ class TermTracker:
 
         Args:
             hello: The joining worker's hello.
-            state: This server's replica.
+            state: This server's copy of the global model.
             no_workers: Whether the run is unfinished and has no connected worker.
             has_other_servers: Whether workers know other server addresses. A later term then counts only if it has
-                opened rounds, because its server may never have reached a majority (R9).
+                opened rounds, because its server may never have reached a majority.
         """
         position = hello.position
         if position.term > self.current:
@@ -89,7 +89,7 @@ class TermTracker:
 
         A majority of the last round's contributors confirms the term. So does a single contributor that keeps reporting
         it for the recovery timeout, unless `has_other_servers` is true. Such a server cannot continue without
-        a quorum anyway, and restarted workers need it to reply to their probes (R18).
+        a quorum anyway, and restarted workers need it to reply to their search for the run.
         """
         contributors = {} if state is None else state.inclusion.workers_last_included_in(state.position.round)
         worker_id = worker_id_of(hello.incarnation)

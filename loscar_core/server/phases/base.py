@@ -1,6 +1,6 @@
 """The server's phases, the state that they share, and the interface of a phase handler.
 
-There are two handlers: `Recovery` while the server has no replica of the global model, and `Training` once it has one.
+There are two handlers: `Recovery` while the server has no copy of the global model, and `Training` once it has one.
 Handlers read the fields of `ServerState`, but change them only through its methods.
 """
 
@@ -85,11 +85,11 @@ class ServerState:
 
     Attributes:
         handler: The handler of the current phase.
-        layout: The model's layout; None until a worker joins.
+        layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
         step_counter: The largest step count that any worker has reported.
         now: Server time of the current event, in seconds.
-        effects: The effects that the current event has produced so far.
+        effects: The actions for the I/O layer, such as messages to send, that the current event has produced so far.
     """
 
     handler: PhaseHandler
@@ -123,7 +123,7 @@ class ServerState:
         self.config = recovered.with_server_overrides(self.config)
 
     def forget_layout(self) -> None:
-        """Let the next worker define the model's layout."""
+        """Forget the names and shapes of the model's tensors, so that the next worker to join defines them."""
         self.layout = None
 
     @property
@@ -133,12 +133,12 @@ class ServerState:
 
     @property
     def replica(self) -> GlobalModelReplica | None:
-        """The server's replica of the global model, or None if it has none yet."""
+        """The server's copy of the global model, or None if it has none yet."""
         return None if self.handler.aggregator is None else self.handler.aggregator.replica
 
     @property
     def has_committed_model(self) -> bool:
-        """Whether the server's replica includes a committed round, or the run has finished."""
+        """Whether the server's global model includes a committed round, or the run has finished."""
         return self.phase is ServerPhase.FINISHED or (self.replica is not None and self.replica.position.round > 0)
 
     def emit(self, *effects: fx.ServerEffect) -> None:
@@ -212,7 +212,7 @@ class ServerState:
         self.handler.on_member_left(member, permanently=permanently)
 
     def redirect_workers(self, detail: str) -> None:
-        """Dismiss the workers that know other server addresses (R9). They return if they find no server there."""
+        """Disconnect the workers that know other server addresses to try those. They return if no server is there."""
         for member in self.members.workers():
             if member.hello.other_servers:
                 self.dismiss(member, LeaveReason.NO_QUORUM, detail)
@@ -229,9 +229,9 @@ class ServerState:
     def join_deadline(self) -> float:
         """Return the server time at which the start of the run stops waiting for more workers.
 
-        If a worker knows an earlier term, other workers may hold a replica, so they get the recovery timeout to join.
+        If a worker knows an earlier term, other workers may hold the model, so they get the recovery timeout to join.
         With `--min-workers`, round 1 waits indefinitely until that many workers have joined. Workers that leave
-        afterwards delay it only for a limited time, however often they reconnect (R17).
+        afterwards delay it only for a limited time, however often they reconnect.
         """
         may_recover = self.phase is ServerPhase.WAITING and self.terms.highest_seen > 0
         grace_s = max(self.limits.start_delay_s, self.limits.recovery_timeout_s if may_recover else 0.0)
@@ -247,8 +247,8 @@ class PhaseHandler:
     """The base class of the objects that handle the server's events. By default, an event is ignored.
 
     Attributes:
-        aggregator: The global model and its rounds; None if the server has no replica.
-        is_recovering: Whether the server is looking for a replica of an existing run.
+        aggregator: The global model and its rounds; None if the server has no model yet.
+        is_recovering: Whether the server is looking for a copy of an existing run's global model.
     """
 
     aggregator: SyncAggregator | None = None
@@ -271,23 +271,26 @@ class PhaseHandler:
         """Take over the members that are already connected when this handler is installed."""
 
     def advance(self) -> PhaseHandler | None:
-        """Make all progress that is possible now, and return the next handler if this one is done."""
+        """Take every action that the current state allows, and return the next phase's handler if this one is done."""
 
     def finish(self, reason: str) -> None:
         """End the run without another round."""
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
-        """Handle a new member. Unlike `member.hello`, `hello` still describes a straggler's own replica."""
+        """Handle a worker that has joined. `hello` is its first message as it was sent.
+
+        In `member.hello`, the model state of a straggler (a worker with asynchronous rounds) has been removed.
+        """
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
         """Handle a member's departure. If `permanently` is true, the worker will not reconnect."""
 
     def on_message(self, member: Member, message: WorkerMessage) -> bool:
-        """Handle a message about a round or a snapshot, and return whether `advance` has to be called."""
+        """Handle a worker's message about a round or a model transfer, and return whether to call `advance` next."""
         return False
 
     def on_outbox_empty(self, member: Member) -> None:
-        """Refill a member's empty outbox."""
+        """Queue more data for a worker whose send queue has become empty."""
 
     def tick(self) -> None:
         """Act on the deadlines that have passed."""
@@ -297,19 +300,24 @@ class PhaseHandler:
         return iter(())
 
     def is_straggler_replica(self, hello: Hello) -> bool:
-        """Return whether a joining worker holds a straggler's replica, which cannot be used for recovery."""
+        """Return whether a joining worker's copy of the global model comes from asynchronous rounds of its own.
+
+        Such a copy differs from the other workers' copies, so the run cannot be recovered from it.
+        """
         return ends_with_async_round(hello.recent_rounds)
 
     def should_adopt_worker_replica(self, hello: Hello) -> bool:
-        """Return whether the server has to discard its replica in favor of a joining worker's (R5).
+        """Return whether the server has to discard its global model in favor of a joining worker's copy.
 
         Raises:
-            RejectedError: If the worker's replica conflicts with the server's, but has too little support so far.
+            RejectedError: If the worker's copy conflicts with the server's, but too few workers hold it so far.
         """
         return False
 
     def abandon_replica(self) -> frozenset[StateId]:
-        """Give up the server's replica, and return the states of all runs that this server started and abandoned."""
+        """Give up the server's global model, and return the IDs of the model states in the runs that it has
+        abandoned.
+        """
         return frozenset()
 
     def elapsed_s(self, now: float) -> float:

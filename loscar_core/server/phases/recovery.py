@@ -1,7 +1,7 @@
-"""The phase handler of a server without a replica of the global model: it obtains one (R5).
+"""Obtains the global model for a server that has none (rule R5 in proto/SPEC.md).
 
-A new run takes its initial model from a worker or a file. An existing run is recovered from a worker's replica, which
-`choose_recovery_source` selects, or from the server's checkpoint.
+A new run takes its initial model from a worker or a file. An existing run is recovered from a worker's replica (its
+copy of the global model), which `choose_recovery_source` selects, or from the server's checkpoint.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ MAX_LISTED_WORKERS = 8
 
 
 class Recovery(PhaseHandler):
-    """The handler of the phases `WAITING`, `RECOVERING` and `TRANSFERRING`, and of a run that ends before it starts.
+    """Handles the server's events until it has obtained the global model from a worker, a file or its checkpoint.
 
     Args:
         server: The state that all phases share.
@@ -92,7 +92,7 @@ class Recovery(PhaseHandler):
             self._record_report(member)
 
     def _record_report(self, member: Member) -> None:
-        """Record the replica that a member reports in its hello, if it has one."""
+        """Record which state of the global model a joining worker says that it holds, if any."""
         if member.hello.has_model_state:
             report = ReplicaReport.from_hello(member.peer, member.hello)
             worker_id = worker_id_of(member.incarnation)
@@ -112,7 +112,7 @@ class Recovery(PhaseHandler):
             self.server.forget_layout()  # No remaining worker has this model.
 
     def _holders(self) -> list[ReplicaReport]:
-        """Return the reports of the connected workers whose replica includes a committed round."""
+        """Return the reports of the connected workers whose copy of the global model includes a committed round."""
         return [report for report in self._reports.values() if report.position.round > 0]
 
     @property
@@ -170,11 +170,15 @@ class Recovery(PhaseHandler):
 
     @property
     def _majority_deadline_s(self) -> float:
-        """Server time at which the wait for a majority ends."""
+        """Server time until which recovery waits for a majority of the workers to report the same model state."""
         return self._since_s + self.limits.recovery_timeout_s
 
     def _recover(self) -> Training | None:
-        """Request the best replica from its worker, or return a handler that resumes from the checkpoint, or wait."""
+        """Request the best copy of the global model from its worker, resume from the checkpoint, or keep waiting.
+
+        Returns:
+            The handler of the training phase if the run resumes from the checkpoint, and otherwise None.
+        """
         timed_out = self.now >= self._majority_deadline_s
         saved = self._checkpoint
         self._considered = frozenset((report.position, report.digest) for report in self._reports.values())
@@ -225,14 +229,14 @@ class Recovery(PhaseHandler):
             self.server.log("--init-from and --init-from-worker have no effect, since the run has begun already")
 
     def _restart_as_new_run(self) -> None:
-        """Return to waiting for a new run, because no worker with a replica has reconnected."""
+        """Return to waiting for a new run, because no worker with a copy of the global model has reconnected."""
         self.is_recovering = False
         self._reports.clear()
         self.server.enter_phase(ServerPhase.WAITING)
         self.server.redirect_workers("no connected worker holds a replica of the run")
 
     def _wait_for_majority(self, position: Position) -> None:
-        """Send the workers to their other addresses, because the majority may be on another server (R9)."""
+        """Send the workers to their other server addresses, because the majority may be on another server."""
         if not self._reported_no_majority:
             self._reported_no_majority = True
             self.server.log(
@@ -243,7 +247,7 @@ class Recovery(PhaseHandler):
         self.server.redirect_workers("too few workers are connected; try the other server addresses")
 
     def _make_unconfirmed_run(self) -> UnconfirmedRun:
-        """Return the conditions under which a conflicting replica may replace the one that is being adopted."""
+        """Return the conditions under which a late worker's conflicting model may replace the one being adopted."""
         if not self.is_recovering:
             return UnconfirmedRun(self.limits, self.now, started_here=True)
         is_confirmed = self._choice is not None and self._choice.has_majority and self._choice.confirmations > 1
@@ -277,12 +281,12 @@ class Recovery(PhaseHandler):
         return transfer.is_complete
 
     def _validated_header(self, member: Member, header: SnapshotHeader) -> SnapshotHeader:
-        """Validate a donor's snapshot header, and return it with the metadata that most workers report.
+        """Validate the header of the global model that a worker sends, and return it with the majority's metadata.
 
         Raises:
-            MalformedMessageError: If the header does not match the replica that the donor reported in its hello.
-            RejectedError: If this server cannot resume from the snapshot. The donor may retry, since the other
-                workers may hold the same replica.
+            MalformedMessageError: If the header does not match the state that the worker reported when it joined.
+            RejectedError: If this server cannot resume from the model. The worker may retry, since the other workers
+                may hold the same state.
         """
         report, layout = self._reports.get(member.peer), self.server.layout
         if report is None or layout is None:
@@ -307,7 +311,7 @@ class Recovery(PhaseHandler):
         )
 
     def _finish_transfer(self) -> Training | None:
-        """Return the handler that continues from the donor's snapshot, or None while the snapshot is incomplete."""
+        """Return the handler that trains from the model that a worker has sent, or None while it is still arriving."""
         if self._transfer is None or not self._transfer.is_complete:
             return None
         replica, header = self._transfer.to_replica(), self._transfer.header
@@ -334,7 +338,7 @@ class Recovery(PhaseHandler):
         self._replace_slow_donor()
 
     def _replace_slow_donor(self) -> None:
-        """Replace a donor that does not deliver (R12)."""
+        """Disconnect the worker that was asked for the model if it is overdue, so that another one is asked."""
         if self._transfer is not None and self.now >= self._transfer.deadline(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]
             self.server.dismiss(donor, LeaveReason.LEASE_EXPIRED, "the worker did not send the requested model in time")
@@ -350,7 +354,7 @@ class Recovery(PhaseHandler):
             yield from self.server.future_deadlines(self.server.join_deadline())
 
     def finish(self, reason: str) -> None:
-        """End the run with the checkpoint's model if there is one, and otherwise before it has begun."""
+        """End the run. The checkpoint's model becomes the final model; without a checkpoint there is none."""
         if self._checkpoint is not None:
             training = self._run_from(self._checkpoint)
             self.server.set_handler(training)
@@ -365,7 +369,7 @@ class Recovery(PhaseHandler):
 
 
 def _is_valid_plan(plan: RoundPlan, num_parameters: int) -> bool:
-    """Return whether `plan` is valid for a model of this size. An invalid plan would break later catch-ups."""
+    """Return whether a round's settings are valid for a model of this size, so that workers can be sent the round."""
     if plan.kind is RoundKind.END or not 0 < plan.count <= num_parameters:
         return False
     return plan.kind.is_regular or rounds_to_cover_model(num_parameters, plan.count) <= MAX_FULL_SYNC_ROUNDS

@@ -1,4 +1,4 @@
-"""The phase handler of a server that has a replica: it catches members up, runs the rounds and ends the run.
+"""Handles events once the server has the global model: brings workers up to date, runs the rounds and ends the run.
 
 A contribution passes through `_on_contribution` and `SyncAggregator.add_contribution` into the round's accumulator.
 `_advance_rounds` then asks the `RoundBarrier` which buckets can close, and `_commit` follows when all are closed.
@@ -54,12 +54,12 @@ SPEED_CHECK_INTERVAL_S = 10.0
 
 
 class Training(PhaseHandler):
-    """The handler of the phases `SYNCING`, `RUNNING` and `FINISHED`.
+    """Handles the server's events once it has the global model: sends it to the workers, and runs the rounds.
 
     Args:
         server: The state that all phases share.
         replica: The initial or recovered global model. Its arrays are copied only if they are read-only.
-        unconfirmed: Decides whether a conflicting replica may still replace this one.
+        unconfirmed: Decides whether a late worker's conflicting model may still replace this one.
         config: The configuration of a recovered run; None for a new run.
         elapsed_s: Run time on earlier servers, in seconds.
         residual: The error-feedback residual from a checkpoint, or None.
@@ -113,7 +113,7 @@ class Training(PhaseHandler):
                 self.server.warn(f"{flag} changes from {old} to {new} for the rest of the run")
 
     def on_enter(self) -> None:
-        """Send each connected member the data that it needs to reach the server's replica."""
+        """Send each connected worker what it lacks of the server's global model."""
         for member in list(self.members.by_peer.values()):
             if self._needs_welcome:
                 self.server.send_welcome(member)
@@ -180,7 +180,7 @@ class Training(PhaseHandler):
     def _on_ready(self, member: Member, position: Position) -> bool:
         """Handle a member's report that it has caught up, and return whether it is now available for rounds.
 
-        A report about an abandoned replica is ignored, since the member is being sent another catch-up.
+        A report about a model state that the server has abandoned is ignored, since the member is being sent a new one.
         """
         if member.replication.transfer is None and self.aggregator.aggregator_for(member).replica.has_reached_position(
             position
@@ -274,10 +274,11 @@ class Training(PhaseHandler):
             self.server.log(f"using density {density:.3g}: selection {kind} does not support {requested:.3g}")
 
     def _latest_start(self) -> float:
-        """Return the server time at which the run starts without the members that are not ready (R17).
+        """Return the server time at which the run starts without the workers that have not loaded the model yet.
 
-        A recovered run waits briefly after the last join. A new run waits one round timeout after the last snapshot
-        chunk was sent. If slow members can become stragglers, they only get as much time again as the majority needed.
+        A recovered run waits briefly after the last join. A new run waits one round timeout after the last chunk of
+        the model was sent. If slow workers can be switched to asynchronous updates, the wait after a majority has
+        loaded the model is only as long as that majority needed.
         """
         if self.server.has_committed_model:
             return self.members.join_wait_start_s + max(self.limits.start_delay_s, self.limits.worker_timeout_s)
@@ -305,7 +306,7 @@ class Training(PhaseHandler):
         return False
 
     def _demote(self, member: Member) -> None:
-        """Make a slow member a straggler, or log once why that is impossible."""
+        """Switch a slow worker to asynchronous updates, or log once why that is impossible."""
         obstacle = straggler_unsupported_reason(self.aggregator)
         if obstacle is None and self.stragglers.demote_to_straggler(member, self.now):
             self.server.log(
@@ -324,13 +325,15 @@ class Training(PhaseHandler):
         self.server.emit(*self._catch_up.send_full_snapshot(straggler.member, self.now))
 
     def _promote_all(self) -> None:
-        """Promote all connected stragglers, and forget the disconnected ones."""
+        """Return all connected stragglers (slow workers) to the synchronous rounds, and forget the disconnected
+        ones.
+        """
         for straggler in self.stragglers.connected:
             self._promote(straggler)
         self.stragglers.clear()
 
     def _serve_straggler(self, straggler: StragglerAggregator) -> None:
-        """Process the buckets that a straggler has sent, if the synchronous round can accept its update now."""
+        """Apply and answer what a slow worker has sent asynchronously, if the shared round can accept it now."""
         if straggler.open_round is None or not self.aggregator.accepts_async_updates:
             return
         server, member = self.server, straggler.member
@@ -351,7 +354,7 @@ class Training(PhaseHandler):
             self._promote(straggler)
 
     def _handle_faulty_workers(self) -> None:
-        """Log the decisions of the divergence guard, and disconnect the workers that have diverged."""
+        """Log whose updates are being discarded as too large, and disconnect the workers that have diverged."""
         guard = self.aggregator.weighting.guard
         while guard.notices:
             self.server.log(guard.notices.pop(0))
@@ -383,11 +386,11 @@ class Training(PhaseHandler):
 
     @property
     def _has_final_round(self) -> bool:
-        """Whether the run is meant to end with the progress of all workers."""
+        """Whether the run ends with a round over the whole model that collects every worker's remaining training."""
         return self.server.config.final_round is FinalRound.DENSE
 
     def _report_lost_progress(self, reasons: dict[str, str]) -> None:
-        """Record and log that the final model lacks the last progress of these workers, and notify them."""
+        """Record and log that the final model lacks the last training steps of these workers, and notify them."""
         for name, reason in reasons.items():
             if (
                 name not in self.server.ending.lost_progress
@@ -404,10 +407,11 @@ class Training(PhaseHandler):
             )
 
     def _advance_rounds(self, bucket: int | None = None) -> None:
-        """Carry out the barrier's decisions, committing and opening rounds, until a round has to wait.
+        """Average, commit and open rounds until a round has to wait for workers.
 
         Args:
-            bucket: The only bucket that has changed since the last call, or None to check all buckets.
+            bucket: Index of the only range of the round's values that has received data since the last call, or None
+                to check all ranges.
         """
         while (accumulator := self.aggregator.open_round) is not None and (
             barrier := self.aggregator.barrier
@@ -435,7 +439,7 @@ class Training(PhaseHandler):
             bucket = None
 
     def _reduce(self, accumulator: RoundAccumulator, buckets: Collection[int]) -> None:
-        """Close `buckets` and broadcast their aggregates. Commit the round if that completes it."""
+        """Average the given ranges of the round's values and broadcast the results. Commit the round if it is done."""
         self.quorum.mark_quorum_reached()
         self.stragglers.end_overdue_stragglers(self.now)
         chunks = [
@@ -459,7 +463,10 @@ class Training(PhaseHandler):
             self._last_wait_message = text
 
     def _on_no_workers(self, barrier: RoundBarrier) -> None:
-        """Fall back on the stragglers, or finish a stopping run once no worker can be expected anymore."""
+        """Handle a round without workers: recall the slow workers from their asynchronous rounds, if there are any.
+
+        A run that is stopping finishes once no worker can be expected anymore.
+        """
         stop_reason = self.server.stop_reason
         promotion_s = self._promotion_time(barrier)
         if promotion_s is not None and (self.now >= promotion_s or stop_reason is not None):
@@ -468,7 +475,7 @@ class Training(PhaseHandler):
             self.finish(stop_reason)
 
     def _promotion_time(self, barrier: RoundBarrier) -> float | None:
-        """Return when the stragglers are promoted because no other member can contribute, or None."""
+        """Return when slow workers are recalled to the synchronous rounds because those have no workers, or None."""
         since_s = barrier.no_workers_since_s
         return None if since_s is None or not self.stragglers.connected else since_s + self.limits.worker_timeout_s
 
@@ -481,7 +488,7 @@ class Training(PhaseHandler):
             )
 
     def _commit(self, accumulator: RoundAccumulator) -> None:
-        """Commit the open round (R1), notify the members, and open the next round."""
+        """Commit the open round, notify the members, and open the next round."""
         server, aggregator = self.server, self.aggregator
         replica = aggregator.replica
         plan = accumulator.plan
@@ -547,7 +554,7 @@ class Training(PhaseHandler):
         self.aggregator.start_round(plan, self.now, reopened=reopened)
 
     def _announce(self) -> None:
-        """Broadcast the plan of a round that no commit has announced."""
+        """Broadcast the open round's settings. This is needed when no preceding commit message has carried them."""
         for message in self.aggregator.messages_announcing_open_round(self.elapsed_s(self.now)):
             self.server.broadcast(message)
 

@@ -1,1 +1,1 @@
-"""Chooses the replica from which a server without state recovers a run."""
+"""Chooses the worker's copy of the global model from which a restarted server recovers a run."""

@@ -1,4 +1,4 @@
-"""Chooses the worker's replica from which a server without state recovers the run (R5).
+"""Chooses the replica (a worker's copy of the global model) from which a server without state recovers the run.
 
 Each worker reports the digests of its last committed rounds, and the checksums of its current and previous state. Once
 a majority of the last round's members has reported, the server adopts the most advanced replica that continues a state
@@ -14,8 +14,8 @@ A report can be ahead of the majority's state without continuing it, because it 
 between two servers. Such a report makes the server wait while members are missing, and is ignored afterwards. Members
 are missing while there are fewer reports than the last round had members.
 
-The values come from one worker and must match the confirmed checksum. `majority_snapshot_metadata` takes all other metadata from
-the majority.
+The values come from one worker and must match the confirmed checksum. `majority_snapshot_metadata` takes all other
+metadata from the majority. This is rule R5 in proto/SPEC.md.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from loscar_core.protocol.worker_identity import worker_id_of
 T = TypeVar("T")
 
 StateId = tuple[Position, int]
-"""The position and digest of a state."""
+"""Identifies a state of the global model by its position (a term and a round) and its digest."""
 
 INITIAL_STATE_ID: StateId = (Position(), 0)
 """Any state before round 1."""
@@ -45,12 +45,12 @@ ChecksummedStateId = tuple[StateId, int]
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReport:
-    """A worker's description of its replica.
+    """A worker's description of its replica (its copy of the global model), which a restarted server recovers from.
 
     Attributes:
         peer: ID of the worker's stream.
         hello: The message from which the report was taken.
-        position: The replica's position. Its round is 0 if the worker knows the run but has committed no round.
+        position: The replica's term and round. The round is 0 if the worker knows the run but has committed no round.
         digest: The replica's digest.
         members: Number of members of its last round.
         chain: The last consecutive states that the replica passed, ending with the current one.
@@ -89,12 +89,12 @@ class ReplicaReport:
 
     @property
     def current_state(self) -> ChecksummedStateId:
-        """The state that the worker can send."""
+        """The ID and checksum of the state of the global model that the worker holds now and can send."""
         return self.chain[-1], self.checksum
 
     @property
     def confirmed_states(self) -> set[ChecksummedStateId]:
-        """The states whose checksums this report confirms: the current one, and the previous one if it is known."""
+        """The global model states whose checksums this worker reports: its current one, and the previous if known."""
         if self.previous_checksum is None or len(self.chain) < 2:
             return {self.current_state}
         return {self.current_state, (self.chain[-2], self.previous_checksum)}
@@ -102,11 +102,11 @@ class ReplicaReport:
 
 @dataclass(frozen=True, slots=True)
 class RecoverySource:
-    """The replica that was chosen for recovery, and its support.
+    """The replica (a worker's copy of the global model) that was chosen for recovery, and how many workers confirm it.
 
     Attributes:
         peer: ID of the stream of the worker that holds the replica.
-        position: The replica's position.
+        position: The replica's term and round.
         digest: The replica's digest.
         checksum: Checksum of its values.
         confirmations: Number of connected workers that have passed the state that the replica continues.
@@ -122,7 +122,7 @@ class RecoverySource:
 
 
 def choose_recovery_source(reports: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
-    """Choose the replica from which to recover the run.
+    """Choose the replica (a worker's copy of the global model) from which a restarted server recovers the run.
 
     Args:
         reports: One report for each connected worker that knows the run.
@@ -176,7 +176,7 @@ def choose_recovery_source(reports: list[ReplicaReport], *, timed_out: bool) -> 
 def _best_candidate(
     candidates: list[ReplicaReport], needed: int, *, all_reported: bool, timed_out: bool
 ) -> ReplicaReport | None:
-    """Return the report whose replica to adopt, or None to wait. `needed` is the size of a majority."""
+    """Return the report of the worker whose model to recover from, or None to wait. `needed` workers are a majority."""
 
     def advancement(report: ReplicaReport) -> tuple[int, int, int]:
         return report.position.round, report.position.term, -report.peer
@@ -202,13 +202,14 @@ def _best_candidate(
 
 
 def deprioritize_discarded_runs(reports: list[ReplicaReport], abandoned: Container[StateId]) -> list[ReplicaReport]:
-    """Return the reports, with those of abandoned states reset to round 0 unless they outnumber the other replicas.
+    """Discount the workers whose model comes from a run that this server started by mistake and then abandoned.
 
-    This lets the original run win against a run that was started by mistake, however far that run has advanced.
+    Their reports are reset to round 0 unless they outnumber the other workers with a model. This lets the original
+    run win the recovery, however far the mistaken run has advanced.
 
     Args:
-        reports: The reports of the connected workers.
-        abandoned: The states of runs that this server started and then abandoned.
+        reports: The model states that the connected workers report.
+        abandoned: The model states of the abandoned runs.
     """
     others = [report for report in reports if (report.position, report.digest) not in abandoned]
     stale = [report for report in reports if (report.position, report.digest) in abandoned]
@@ -224,13 +225,14 @@ def deprioritize_discarded_runs(reports: list[ReplicaReport], abandoned: Contain
 def majority_snapshot_metadata(
     header: SnapshotHeader, reports: list[ReplicaReport], server_config: RunConfig
 ) -> SnapshotHeader:
-    """Return a snapshot header with the metadata that most of the workers that passed its state agree on.
+    """Replace the metadata of the model that one worker sent for recovery by what most workers report for that
+    state.
 
-    The inclusion table is the exception: each worker is trusted for its own entries.
+    The record of whose updates the model includes is the exception: each worker is trusted for its own entries.
 
     Args:
-        header: The header that the donor sent.
-        reports: The reports of all workers, including the donor.
+        header: The metadata that came with the model.
+        reports: The reports of all workers, including the sender.
         server_config: This server's configuration, which counts as one more vote.
     """
     state_id, round_ = (header.position, header.digest), header.position.round
@@ -273,7 +275,7 @@ def _most_common(values: list[T]) -> T:
 
 
 def _round_size(state_id: StateId, reports: list[ReplicaReport]) -> int:
-    """Return the member count of a state's round, by a vote of the workers at that state or else of those past it."""
+    """Return how many workers took part in the round that produced a model state, according to most reports."""
     sizes = [report.members for report in reports if report.chain[-1] == state_id and report.members]
     sizes = sizes or [report.members for report in reports if state_id in report.chain and report.members]
     counts = Counter(sizes)
@@ -281,7 +283,7 @@ def _round_size(state_id: StateId, reports: list[ReplicaReport]) -> int:
 
 
 def _majority_size(state_id: StateId, reports: list[ReplicaReport]) -> int:
-    """Return the size of a majority of the members of a state's round."""
+    """Return how many workers are a majority of the round that produced a model state."""
     return _round_size(state_id, reports) // 2 + 1
 
 

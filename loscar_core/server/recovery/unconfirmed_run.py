@@ -1,4 +1,4 @@
-"""Decides whether a conflicting replica replaces a run that has just started or resumed (R5)."""
+"""Decides whether a late worker's conflicting model replaces that of a run that has just started or resumed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_UNCONFIRMED_S = 0.8 * TERM_CONFIRMATION_S
 
 
 class UnconfirmedRun:
-    """The period in which workers with a conflicting replica can replace a run that no majority has confirmed.
+    """The period in which late workers can replace the global model with theirs, because no majority has confirmed it.
 
     For example, a new worker may reach a restarted server first and start a fresh run, or the server may resume from an
     old checkpoint. The workers that hold the real run arrive shortly afterwards.
@@ -25,8 +25,8 @@ class UnconfirmedRun:
         limits: This server's timeouts.
         now: Server time in seconds.
         started_here: Whether the run was started on this server instead of being recovered.
-        confirmed: Whether a majority of at least two workers has confirmed the replica.
-        considered: The states that workers held when the replica was chosen.
+        confirmed: Whether a majority of at least two workers has confirmed the server's model.
+        considered: The model states that workers held when the server chose its model.
         abandoned: The states of earlier runs that this server started and then abandoned.
 
     Attributes:
@@ -51,7 +51,10 @@ class UnconfirmedRun:
         self._conflicts: dict[bytes, float] = {}  # Last join time of each incarnation with a conflict.
 
     def is_conflicting(self, hello: Hello, state: GlobalModelReplica) -> bool:
-        """Return whether a worker's replica is outside the history of `state` and was not considered in recovery."""
+        """Return whether a joining worker's model conflicts with the server's global model `state`.
+
+        It does if it is not an earlier version of `state`, unless the recovery has already considered it.
+        """
         if state.position.round == 0 or hello.position.round == 0:
             return False
         if (hello.position, hello.digest) in self._considered:
@@ -68,13 +71,14 @@ class UnconfirmedRun:
         )
 
     def add_conflicting_replica(self, hello: Hello, workers: list[Member], now: float) -> None:
-        """Count a worker with a conflicting replica, and return normally if the server has to yield to it.
+        """Count a worker whose model conflicts with the server's, and return only if the server must give up its
+        own.
 
-        The server yields once such workers are as many as the connected `workers`. In a recovered run, only the
-        connected workers that joined with a replica count, if there are any.
+        The server does so once such workers are as many as the connected `workers`. In a recovered run, only the
+        connected workers that joined with a copy of the global model count, if there are any.
 
         Raises:
-            RejectedError: If there are too few conflicting replicas so far. The worker may try again.
+            RejectedError: If there are too few conflicting workers so far. The worker may try again.
         """
         since_s = now - self._limits.recovery_timeout_s
         self._conflicts = {
@@ -87,7 +91,10 @@ class UnconfirmedRun:
         self._conflicts.clear()
 
     def discarded_run_states(self, state: GlobalModelReplica) -> frozenset[StateId]:
-        """Return the states of all runs that this server started and abandoned, including this run if it is one."""
+        """Return the IDs of the model states in all runs that this server started and then abandoned.
+
+        The recent history of `state`, the model being abandoned now, is included if its run started on this server.
+        """
         committed = (
             [(entry.position, entry.digest) for entry in state.history.last(HISTORY_ROUNDS)]
             if self._started_here

@@ -1,1 +1,1 @@
-"""Transfers snapshots of the global model between the server and its members."""
+"""Transfers the values of the global model between the server and the workers."""

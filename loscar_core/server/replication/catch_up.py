@@ -1,7 +1,7 @@
-"""Catches members up to the server's replica, and streams the aggregates of new rounds to them.
+"""Brings the workers' copies of the global model up to date, and streams the aggregates of new rounds to them.
 
-Both sides derive the coordinates of the missed rounds from their plans, and the server sends the current values of the
-global model at those coordinates. Sending values instead of missed aggregates needs no state per absent worker.
+Both sides derive the coordinates of the missed rounds from their settings, and the server sends the current values of
+the global model at those coordinates. Sending values instead of missed aggregates needs no state per absent worker.
 """
 
 from __future__ import annotations
@@ -53,16 +53,16 @@ def plan_catch_up(
     digests: Mapping[Position, int] | None = None,
     chunk_size: int = 0,
 ) -> tuple[CatchUp, SnapshotTransfer | None]:
-    """Determine which values a member needs in order to reach the server's replica.
+    """Determine which values a member needs to bring its replica (copy of the global model) up to date.
 
     Args:
-        state: The server's replica.
+        state: The server's global model.
         seed: The run's seed.
         sizes: The protocol's message sizes.
-        term_history: Term history of the member's replica.
-        round_: Last round of the member's replica, or None to send a full snapshot.
-        recent_plans: Plans of the member's last rounds, some of which the run may have abandoned.
-        digests: Digests of the member's last rounds. The member gets a full snapshot unless they match the server's at
+        term_history: The first round of each term in the member's replica.
+        round_: Last round of the member's replica, or None to send the whole model.
+        recent_plans: Settings of the member's last rounds, some of which the run may have abandoned.
+        digests: Digests of the member's last rounds. The member gets the whole model unless they match the server's at
             the last common round, since two servers may have used the same term. None skips this check.
         chunk_size: Number of values per message; 0 for the default.
 
@@ -111,19 +111,19 @@ def resume_transfer(
     transfer: SnapshotTransfer,
     partial_snapshot: PartialSnapshot,
 ) -> tuple[CatchUp, SnapshotTransfer, SnapshotTransfer | None]:
-    """Shorten a full snapshot by the prefix that the member already has, if few values have changed since.
+    """Shorten a transfer of the whole model by the prefix that the worker has, if few values have changed since.
 
     Args:
-        state: The server's replica.
+        state: The server's global model.
         seed: The run's seed.
         sizes: The protocol's message sizes.
-        catch_up: The message that announces the full snapshot.
-        transfer: The transfer of the full snapshot.
-        partial_snapshot: The prefix that the member holds from an interrupted transfer.
+        catch_up: The message that announces the transfer.
+        transfer: The transfer of the whole model.
+        partial_snapshot: The prefix that the worker holds from an interrupted transfer.
 
     Returns:
-        The catch-up message, the remaining transfer, and a transfer of the changed values in the prefix (or None),
-        which must be sent first and at once.
+        The updated announcement, the remaining transfer, and a transfer of the changed values in the prefix (or
+            None), which must be sent first and at once.
     """
     num_parameters = state.vector.size
     if (
@@ -142,7 +142,7 @@ def resume_transfer(
 
 
 def next_snapshot_chunk(state: GlobalModelReplica, transfer: SnapshotTransfer) -> SnapshotChunk:
-    """Return the next chunk of a transfer, with the replica's current values, and advance the transfer."""
+    """Return the next chunk of a model transfer, with the global model's current values, and advance the transfer."""
     stop = min(transfer.offset + transfer.chunk_size * min(MAX_CHUNK_GROWTH_FACTOR, transfer.growth), transfer.total)
     values = state.snapshot_values(transfer.indices, transfer.offset, stop)
     chunk = SnapshotChunk(
@@ -153,11 +153,11 @@ def next_snapshot_chunk(state: GlobalModelReplica, transfer: SnapshotTransfer) -
 
 
 class CatchUpSender:
-    """Sends catch-ups, snapshots and aggregates to the members, and pauses members that fall behind.
+    """Sends workers the model values that they lack and the rounds' results, and pauses workers that fall behind.
 
     Attributes:
-        created_s: Server time at which the server obtained its replica.
-        last_sent_s: Server time of the last snapshot chunk for any member that had joined by `created_s`.
+        created_s: Server time at which the server obtained the global model.
+        last_sent_s: Server time of the last chunk of model values for any worker that had joined by `created_s`.
     """
 
     def __init__(self, aggregator: SyncAggregator, clock: RunClock, now: float) -> None:
@@ -169,10 +169,11 @@ class CatchUpSender:
         self._avoids_snapshots = aggregator.memory_policy.avoids_snapshots
 
     def on_join(self, member: Member, hello: Hello, now: float) -> list[ServerEffect]:
-        """Return the effects that catch a member up from the replica that `hello` describes.
+        """Return the send actions that bring a joining worker's copy of the global model up to date.
 
         Raises:
-            RoundMismatchError: If the member's replica shares no round with the server's and is further ahead.
+            RoundMismatchError: If the copy that `hello` describes shares no round with the server's and is further
+                ahead.
         """
         state = self._aggregator.aggregator_for(member).replica
         worker_round = hello.position.round
@@ -198,7 +199,7 @@ class CatchUpSender:
         )
 
     def on_resync_request(self, member: Member, round_: int, now: float) -> list[ServerEffect]:
-        """Send a full snapshot to a member whose digest differs, or defer it if one is still in its outbox."""
+        """Resend the whole global model to a worker whose copy differs, or defer that if a resend is still queued."""
         if member.replication.resync_sent:
             member.require_resync()
             return []
@@ -207,7 +208,7 @@ class CatchUpSender:
         return [LogLine(f"{member.name}: its replica diverged at round {round_}"), *effects]
 
     def on_outbox_empty(self, member: Member, now: float) -> list[ServerEffect]:
-        """Refill a member's empty outbox with snapshot chunks, or with a catch-up if the member was paused."""
+        """Refill a worker's empty send queue with the next model chunks, or with what it missed while it was paused."""
         member.replication.on_outbox_empty()
         if (transfer := member.replication.transfer) is not None:
             if now - transfer.last_sent_s < FAST_OUTBOX_DRAIN_S:
@@ -230,7 +231,7 @@ class CatchUpSender:
         return self._catch_up(member, now, term_history, member.replication.sent_round or None)
 
     def send_full_snapshot(self, member: Member, now: float) -> list[ServerEffect]:
-        """Start sending a member the complete replica of its aggregator."""
+        """Start sending a worker the whole global model. A straggler is sent the server's separate copy for it."""
         return self._catch_up(member, now, TermHistory(), None)
 
     def _catch_up(
@@ -242,7 +243,10 @@ class CatchUpSender:
         recent: tuple[RoundPlan, ...] = (),
         digests: dict[Position, int] | None = None,
     ) -> list[ServerEffect]:
-        """Start the catch-up that `plan_catch_up` determines, followed by the messages of the open round."""
+        """Start sending a worker the model values that it lacks, followed by the messages of the open round.
+
+        `round_` is the worker's last round, or None to send the whole model.
+        """
         aggregator = self._aggregator.aggregator_for(member)
         state, seed, sizes = aggregator.replica, self._config.seed, self._sizes
         patch = None
@@ -277,7 +281,7 @@ class CatchUpSender:
         return [SendToPeers((member.peer,), message) for message in messages]
 
     def _next_snapshot_messages(self, member: Member, now: float) -> list[ServerMessage]:
-        """Return the member's next snapshot chunk, if any. After the last chunk, add the withheld aggregates."""
+        """Return the next chunk of a worker's model transfer, if any. After the last, add the open round's averages."""
         if (transfer := member.replication.transfer) is None:
             return []
         messages: list[ServerMessage] = [next_snapshot_chunk(self._aggregator.aggregator_for(member).replica, transfer)]
@@ -292,9 +296,10 @@ class CatchUpSender:
         return messages
 
     def _withholds_aggregates(self, member: Member) -> bool:
-        """Return whether the open round's aggregates are withheld from a member that is receiving a full snapshot.
+        """Return whether the open round's averages are held back from a worker that is downloading the whole model.
 
-        At the commit it gets only the buckets that its snapshot has reached, which leaves more bandwidth for the rest.
+        At the commit it gets only those for the values that it already has, which leaves more bandwidth for the
+        rest.
         """
         transfer, accumulator = member.replication.transfer, self._aggregator.open_round
         if transfer is None or transfer.indices is not None or member.straggler_aggregator is not None:
@@ -302,13 +307,13 @@ class CatchUpSender:
         return accumulator is not None and not accumulator.plan.is_top_k
 
     def broadcast_chunks(self, chunks: Sequence[AggregateChunk]) -> list[ServerEffect]:
-        """Send the aggregates of newly closed buckets to the streaming members, except where they are withheld."""
+        """Send new averages of the open round to the workers, except those that are paused or downloading the model."""
         streaming = self._members.streaming_peers() if chunks else ()
         peers = tuple(peer for peer in streaming if not self._withholds_aggregates(self._members.by_peer[peer]))
         return [SendToPeers(peers, chunk) for chunk in chunks]
 
     def send_deferred_aggregates(self, accumulator: RoundAccumulator) -> list[ServerEffect]:
-        """Send members that are receiving a full snapshot the aggregates for the coordinates that they already have."""
+        """Send workers that are downloading the whole model the round's averages for the values they already have."""
         transfers = (
             (member.peer, member.replication.transfer)
             for member in self._members.by_peer.values()
@@ -338,7 +343,7 @@ class CatchUpSender:
         return [send for send in sends if send.peers]
 
     def on_commit(self, accumulator: RoundAccumulator) -> None:
-        """Add a committed round to each streaming member's backlog, and pause the members that are too far behind."""
+        """Count a committed round as queued for each worker, and stop sending to workers that are too far behind."""
         plan, state = accumulator.plan, self._aggregator.replica
         max_backlog_bytes = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
         size = sum(len(chunk.values) + len(chunk.indices) for chunk in accumulator.aggregated_chunks())

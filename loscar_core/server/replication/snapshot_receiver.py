@@ -1,4 +1,4 @@
-"""Receives a snapshot of the model from a worker."""
+"""Receives the whole model from a worker, to start or to recover a run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
 class IncomingWorkerSnapshot:
-    """An incoming snapshot: the initial model of a new run, or the replica of a run that is being recovered.
+    """A snapshot (all model values) that a worker is sending: a new run's initial model, or a recovered global model.
 
     Args:
         peer: ID of the stream of the donor, the worker that sends the snapshot.
@@ -50,7 +50,7 @@ class IncomingWorkerSnapshot:
         self._checksum = 0
 
     def add(self, chunk: SnapshotChunk) -> bool:
-        """Store the next chunk, and return whether the snapshot is complete.
+        """Store the next chunk of the snapshot (the model that a worker sends), and return whether it is complete.
 
         Raises:
             MalformedMessageError: If the chunk is unexpected, or the complete snapshot has the wrong checksum.
@@ -86,11 +86,11 @@ class IncomingWorkerSnapshot:
         return self._filled == self._size
 
     def deadline(self, timeout_s: float) -> float:
-        """Return the server time at which the donor counts as too slow, allowing `timeout_s` per chunk (R12)."""
+        """Return the server time at which the worker sending the model is too slow, allowing `timeout_s` per chunk."""
         return math.inf if self.is_complete else self._requested_s + timeout_s * (1 + self._filled // self._chunk_size)
 
     def to_replica(self) -> GlobalModelReplica:
-        """Return the complete snapshot as a replica."""
+        """Return the completely received model as the server's copy of the global model."""
         assert self._values is not None
         vector = self._values[: self._num_parameters]
         buffers = self._values[self._num_parameters :].copy()

@@ -1,10 +1,11 @@
 """Decides which workers a synchronous round waits for, and for how long.
 
-A bucket closes when every active participant has either sent it or passed its deadline, and a quorum has sent it. The
-final round also waits for stragglers and for disconnected workers that may return, since no later round could include
-their progress.
+A round's values are split into buckets. A bucket closes (is averaged) when every active participant has either sent
+it or passed its deadline, and a quorum has sent it. The final round of a run also waits for stragglers and for
+disconnected workers that may return, since no later round could include their training.
 
-`RoundBarrier.decide` changes nothing. The caller passes its result to `RoundBarrier.record_decision` and then carries it out.
+`RoundBarrier.decide` changes nothing. The caller passes its result to `RoundBarrier.record_decision` and then
+carries it out.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ IDLE_WORKER_GRACE_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class AggregateBuckets:
-    """Close `buckets`, which may be none. Other buckets still wait for the members in `awaited`, slowest last."""
+    """The decision to average `buckets` (indices of ranges of the round's values) now. The list may be empty.
+
+    The other ranges still wait for the workers in `awaited`, which is sorted with the slowest last.
+    """
 
     buckets: Sequence[int] = ()
     awaited: Sequence[Member] = ()
@@ -37,31 +41,31 @@ class AggregateBuckets:
 
 @dataclass(frozen=True, slots=True)
 class RestartRound:
-    """Reopen the round with the members that are available now, including the `returned` ones."""
+    """The decision to reopen the round with the workers that are available now, including the `returned` ones."""
 
     returned: Sequence[Member] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class WaitForWorkers:
-    """Hold the final round for absent workers. `deadlines` maps each worker ID to the server time of giving up."""
+    """The decision to delay the run's last round for absent workers, each until its time in `deadlines` (by ID)."""
 
     deadlines: Mapping[bytes, float]
 
 
 @dataclass(frozen=True, slots=True)
 class WaitForStragglers:
-    """Hold the final round until the stragglers have sent all their progress."""
+    """The decision to delay the run's last round until the slow, asynchronous workers have sent their last updates."""
 
 
 @dataclass(frozen=True, slots=True)
 class NoQuorum:
-    """Hold the round, because too few members of the previous rounds are connected (R9)."""
+    """The decision to delay the round, because too few workers of the previous rounds are connected."""
 
 
 @dataclass(frozen=True, slots=True)
 class NoWorkers:
-    """Hold the round, because no member is able to contribute."""
+    """The decision to delay the round, because no worker is able to contribute."""
 
 
 Decision = AggregateBuckets | RestartRound | WaitForWorkers | WaitForStragglers | NoQuorum | NoWorkers
@@ -83,10 +87,10 @@ class RoundTiming:
 
 
 class RoundBarrier:
-    """The waiting conditions of one opening of a synchronous round.
+    """Decides which workers the open synchronous round waits for, and when their updates can be averaged.
 
     Args:
-        round_: The round's accumulator, which knows the participants and the buckets that they have sent.
+        round_: The round's participants and the updates that they have sent so far.
         timing: The times from which deadlines are computed.
         limits: The server's timeouts.
         members: All connected workers.
@@ -132,7 +136,7 @@ class RoundBarrier:
 
     @property
     def is_final_round_without_aggregates(self) -> bool:
-        """Whether this is a final round without closed buckets, which can still include a straggler's progress."""
+        """Whether this round ends the run and has averaged nothing yet, so that it can still include late updates."""
         return self._is_final and not self._round.has_aggregated_buckets
 
     def active_participants(self) -> list[Member]:
@@ -142,13 +146,13 @@ class RoundBarrier:
     def decide(
         self, now: float, *, bucket: int | None = None, stopping: bool = False, stragglers_pending: bool = False
     ) -> Decision:
-        """Return what to do with the round at server time `now`.
+        """Return whether to average some of the round's buckets (ranges of values), restart the round or keep waiting.
 
         Args:
             now: Server time in seconds.
-            bucket: The only bucket that has changed since the last decision, or None to check all open buckets.
+            bucket: The only bucket that has changed since the last decision, or None to check all remaining buckets.
             stopping: Whether the run is ending.
-            stragglers_pending: Whether a connected straggler has not sent all its progress yet.
+            stragglers_pending: Whether a connected straggler has not sent its last update yet.
         """
         active = self.active_participants()
         if not active:
@@ -167,11 +171,11 @@ class RoundBarrier:
         return self._decide_on_buckets(buckets, active, now, stopping=stopping)
 
     def may_wait_for_stragglers(self, now: float) -> bool:
-        """Return whether a straggler with unsent progress would hold up the round."""
+        """Return whether this round ends the run and can still wait for a slow worker's last asynchronous update."""
         return self.is_final_round_without_aggregates and now < self.hard_deadline_s
 
     def is_waiting_for_contributions(self, now: float) -> bool:
-        """Return True if the bucket last passed to `on_bucket_received` cannot close, so `decide` can be skipped."""
+        """Return True if the range of values that arrived last still lacks updates, so `decide` can be skipped."""
         return now < self._blocked_until_s or bool(self._awaited)
 
     def next_deadline(self, now: float) -> float | None:
@@ -185,7 +189,7 @@ class RoundBarrier:
     def no_workers_deadline(self, now: float) -> float | None:
         """Return until when a stopping run waits for any member to become able to contribute, or None if it does not.
 
-        The run waits while disconnected workers may return, and one round timeout for members that are not ready.
+        The run waits while disconnected workers may return, and one round timeout for members that are catching up.
         """
         if self.no_workers_since_s is None:
             return None
@@ -215,7 +219,7 @@ class RoundBarrier:
             self._timeouts = sorted(self._future_timeouts(now), key=itemgetter(0), reverse=True)
 
     def on_bucket_received(self, sender: Member, bucket: int, now: float) -> None:
-        """Update the caches behind `is_waiting_for_contributions` and `next_deadline` after `sender` has completed a bucket."""
+        """Update the cached deadlines and awaited workers after `sender` has delivered one range of its update."""
         self._prune_timeouts()
         if sender.state is not MemberState.ACTIVE:
             self._blocked_until_s = -math.inf  # The final round may have been waiting only for this member.
@@ -245,7 +249,7 @@ class RoundBarrier:
         return {worker_id_of(incarnation) for incarnation in self._round.slots.values()}
 
     def _decide_on_absent_workers(self, now: float) -> RestartRound | WaitForWorkers | None:
-        """Return how the final round deals with workers that are not active in it, or None if it can proceed."""
+        """Return whether the run's last round restarts or waits for absent workers, or None if it can proceed."""
         members = self._members.workers()
         # These workers have nothing more to send, whether or not they are connected.
         done = {worker_id_of(self._round.slots[slot]) for slot in self._round.fully_contributed_slots()}
@@ -264,7 +268,7 @@ class RoundBarrier:
         return WaitForWorkers(deadlines) if deadlines else None
 
     def _absent_worker_deadlines(self, done: set[bytes], now: float) -> dict[bytes, float]:
-        """Return the future deadlines of the workers outside `done` that may reconnect or are catching up."""
+        """Return until when to wait for each worker that may reconnect or is catching up, except the IDs in `done`."""
         deadlines = {
             worker_id: min(self.hard_deadline_s, until_s)
             for worker_id, until_s in self._disconnected.reconnect_deadlines(now).items()
@@ -299,9 +303,10 @@ class RoundBarrier:
         return AggregateBuckets(closable, sorted(awaited, key=lambda member: (member.stats.latency_s, member.slot)))
 
     def _has_enough(self, contributors: set[int], active: list[Member], now: float, *, stopping: bool) -> bool:
-        """Return whether a bucket has contributions from half of the active participants that can still be expected.
+        """Return whether enough workers have sent a range of the round's values to average it without the others.
 
-        A bucket without any contribution closes only if other members are waiting for a round, or the run is ending.
+        The `contributors` must be at least half of the active workers, or as many as can still be expected. A range
+        without any update passes only if other workers are waiting for a round, or the run is ending.
         """
         if 2 * len(contributors) >= len(active):
             return True
@@ -310,7 +315,7 @@ class RoundBarrier:
         return len(contributors) >= num_expected and (bool(contributors) or others_wait or stopping)
 
     def _deadline_of(self, member: Member) -> float:
-        """Return the server time after which a bucket may close without `member`."""
+        """Return the server time after which the round's values may be averaged without `member`."""
         if not self._is_final:
             return self.timing.pause_end_s + member.deadline_s(self._limits, self.timing.size_ratio)
         # Progress that misses the final round is lost, so this round waits for the full timeout.
@@ -325,7 +330,7 @@ class RoundBarrier:
         return max(deadline_s, member.stats.last_contribution_s) + self._limits.round_timeout_s
 
     def _future_timeouts(self, now: float) -> list[tuple[float, Member]]:
-        """Return the deadlines and give-up times after `now` of the participants that are still expected."""
+        """Return the future times at which a worker with a missing update becomes late or is no longer expected."""
         complete = self._round.fully_contributed_slots()
         return [
             (time_s, member)

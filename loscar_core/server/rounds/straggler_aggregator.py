@@ -1,6 +1,6 @@
 """Detects stragglers and runs their asynchronous rounds, so that the synchronous rounds need not wait for them.
 
-A straggler has rounds of its own, sized for its link, and the server keeps a separate replica c' for it. Let c be the
+A straggler has rounds of its own, sized for its link, and the server mirrors its global model in c'. Let c be the
 global model, e the server's error-feedback residual, and w the straggler's weight (1/n among n equally fast workers).
 Each contribution δ is processed as follows:
 
@@ -39,13 +39,15 @@ MIN_STRAGGLER_DELAY_S = 0.5
 """Minimum delay that a straggler causes per sweep of the model, in seconds."""
 
 MIN_LATENCY_SAMPLES = 4
-"""Minimum number of contributions before a demotion, since the first ones may be slow for other reasons."""
+"""Minimum number of updates before a worker can count as a straggler, since the first may be slow for other reasons."""
 
 RETURN_TO_SYNC_LATENCY_MARGIN = 2.0
-"""A straggler is promoted only if it would not delay the rounds even with this multiple of its latency."""
+"""A straggler returns to the synchronous rounds only if this multiple of its latency would not delay them."""
 
 MIN_ASYNC_ROUNDS_BEFORE_RETURN = 16
-"""Minimum asynchronous rounds before a promotion, which costs a full snapshot. It doubles with each demotion."""
+"""Minimum asynchronous rounds before a straggler's return, which costs a model transfer. It doubles with each
+return.
+"""
 
 MAX_ASYNC_FINAL_ROUNDS = 8
 """Maximum number of rounds in which a straggler sends its remaining progress at the end of the run."""
@@ -99,13 +101,13 @@ def _is_costly(sync: SyncAggregator, latency_s: float, median_s: float) -> bool:
 
 
 class StragglerAggregator(Aggregator):
-    """The replica and the asynchronous rounds of one straggler.
+    """Runs the asynchronous rounds of one slow worker, and mirrors that worker's copy of the global model.
 
     Args:
-        sync_aggregator: The aggregator of the synchronous rounds, whose replica is copied.
-        member: The straggler. It holds the current global model or is about to receive it.
+        sync_aggregator: Runs the other workers' synchronous rounds. Its global model is copied.
+        member: The slow worker. It holds the current global model or is about to receive it.
         now: Server time in seconds.
-        storage: Float32 array that holds the parameters of the copy.
+        storage: Float32 array that receives the parameters of the copy.
     """
 
     def __init__(self, sync_aggregator: SyncAggregator, member: Member, now: float, storage: Floats) -> None:
@@ -118,7 +120,7 @@ class StragglerAggregator(Aggregator):
         self._open(now)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
-        """Attach a reconnected member and return True, if it is the same process with a matching replica."""
+        """Attach a reconnected worker and return True, if it is the same process and its model state still matches."""
         reported, previous = hello.partial_snapshot or hello, self.member
         is_same_process = (member.incarnation, member.slot) == (previous.incarnation, previous.slot)
         if not is_same_process or self.replica.digest_at_position(reported.position) != reported.digest:
@@ -142,7 +144,7 @@ class StragglerAggregator(Aggregator):
         )
 
     def _open(self, now: float) -> RoundPlan:
-        """Open the next round and return its plan."""
+        """Open the slow worker's next asynchronous round, and return that round's settings."""
         plan = self._next_plan()
         self.set_open_round(_AsyncAccumulator(plan, self._sync, self.replica, self.member), now)
         return plan
@@ -166,10 +168,10 @@ class StragglerAggregator(Aggregator):
     def aggregate_received_buckets(
         self, term: int, elapsed_s: float, now: float, message_bytes: int
     ) -> list[ServerMessage]:
-        """Close the buckets that have arrived, and return the messages for the straggler.
+        """Process the buckets (ranges of values) of a slow worker's update that have arrived, and return the replies.
 
-        After the last bucket, apply the update to the residual, commit the round and open the next one. Call this only
-        while `SyncAggregator.accepts_async_updates` is true.
+        After the last bucket, add the update to the server's error-feedback residual, commit the worker's round and
+        open its next one. Call this only while `SyncAggregator.accepts_async_updates` is true.
 
         Args:
             term: This server's term.
@@ -207,17 +209,17 @@ class StragglerAggregator(Aggregator):
 
 
 class _AsyncAccumulator(RoundAccumulator):
-    """The accumulator of one asynchronous round."""
+    """Collects a slow worker's update in one of its asynchronous rounds, and computes the reply to it."""
 
     def __init__(self, plan: RoundPlan, sync: SyncAggregator, replica: GlobalModelReplica, member: Member) -> None:
         slots = {member.slot: member.incarnation}
         super().__init__(plan, sync.config.seed, replica, None, slots, sync.limits, sync.make_weight_fn(plan, [member]))
         self.progress = np.zeros_like(self.new_values)
-        """The weighted contribution, filled in as buckets close."""
+        """The worker's weighted update, filled in as its ranges of values are processed."""
         self._sync = sync
 
     def _aggregate(self, state: BucketSum) -> Floats:
-        """Return the difference between the global model, including this contribution, and the straggler's replica."""
+        """Return the global model, including the slow worker's new update, minus that worker's copy, for one range."""
         bucket, sync = state.bucket, self._sync
         span = slice(bucket.start, bucket.stop)
         indexer = slice_indexer(self.indexer, span)
@@ -225,6 +227,6 @@ class _AsyncAccumulator(RoundAccumulator):
         return sync.values_with_error_feedback(indexer) + self.progress[span] - self._replica.vector[indexer]
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
-        """Return the global model's buffers in this bucket, or None if the straggler's replica already has them."""
+        """Return the global model's buffers in one range, or None if they equal the slow worker's values `known`."""
         global_buffers = self._sync.replica.buffers[state.bucket.start : state.bucket.stop]
         return None if global_buffers.tobytes() == known.tobytes() else global_buffers

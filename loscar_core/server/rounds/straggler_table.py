@@ -11,7 +11,7 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
 class StragglerTable:
-    """Creates, finds and frees the aggregator of each straggler.
+    """Tracks the stragglers (slow workers), each with an aggregator that runs asynchronous rounds for it alone.
 
     Args:
         sync_aggregator: The aggregator of the synchronous rounds.
@@ -27,17 +27,17 @@ class StragglerTable:
 
     @property
     def connected(self) -> list[StragglerAggregator]:
-        """The aggregators of the connected stragglers."""
+        """The objects that run the asynchronous rounds of the connected stragglers, one per worker."""
         return [
             aggregator for aggregator in self._aggregators.values() if aggregator.member.state is MemberState.STRAGGLER
         ]
 
     def aggregator_for(self, member: Member) -> StragglerAggregator | None:
-        """Return the member's own aggregator, or None if it is not a straggler."""
+        """Return the object that runs the worker's asynchronous rounds, or None if it is not a straggler."""
         return None if member.straggler_aggregator is None else self._aggregators.get(member.worker_id)
 
     def demote_to_straggler(self, member: Member, now: float) -> bool:
-        """Make a member a straggler. Return False if neither memory nor a file can hold its replica."""
+        """Switch a slow worker to asynchronous rounds. Return False if there is no space for its copy of the model."""
         sync = self._sync
         num_parameters, limits = sync.replica.vector.size, sync.limits
         fits_in_memory = len(self._aggregators) < sync.memory_policy.max_stragglers_in_memory
@@ -51,7 +51,7 @@ class StragglerTable:
         return True
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
-        """Reattach a rejoining straggler to its aggregator and return True, or discard an unusable aggregator."""
+        """Resume a reconnected straggler's asynchronous rounds and return True, or discard them if that fails."""
         aggregator = self._aggregators.get(member.worker_id)
         if aggregator is None:
             return False
@@ -63,18 +63,18 @@ class StragglerTable:
         return True
 
     def promote_to_sync_rounds(self, member: Member, now: float) -> None:
-        """Return a straggler to the synchronous rounds. The caller must send it a full snapshot."""
+        """Return a straggler to the synchronous rounds. The caller must send it the whole global model."""
         self.remove(member)
         self._sync.disconnected.add(member.worker_id, member.name, self._sync.replica.position.round, now)
         member.become_joining()
 
     def remove(self, member: Member) -> None:
-        """Discard the member's aggregator if it is a straggler."""
+        """Discard the state of the worker's asynchronous rounds, if it is a straggler."""
         if member.straggler_aggregator is not None:
             del self._aggregators[member.worker_id]
 
     def clear(self) -> None:
-        """Discard the aggregators of all stragglers."""
+        """Discard the state of all stragglers' asynchronous rounds."""
         self._aggregators.clear()
 
     def disconnected_deadlines(self) -> dict[bytes, float]:
@@ -86,14 +86,14 @@ class StragglerTable:
         }
 
     def remove_expired(self, now: float) -> None:
-        """Discard the aggregators of the stragglers that have not reconnected in time."""
+        """Discard the state of the stragglers that have not reconnected in time."""
         for worker_id, until_s in self.disconnected_deadlines().items():
             if now >= until_s:
                 del self._aggregators[worker_id]
 
     @property
     def unfinished(self) -> list[StragglerAggregator]:
-        """The aggregators of the connected stragglers that still have progress to send before the run ends."""
+        """The asynchronous rounds of the connected stragglers that still have updates to send before the run ends."""
         # A new straggler may have missed the last round, so earlier contributions count too.
         working = [aggregator for aggregator in self.connected if not self._sync.is_idle(aggregator.member)]
         return [

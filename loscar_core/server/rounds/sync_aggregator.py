@@ -1,6 +1,6 @@
-"""Plans, opens and commits the synchronous rounds of the global model (R1).
+"""Plans, opens and commits the synchronous rounds of the global model (rule R1 in proto/SPEC.md).
 
-For each round, a `RoundAccumulator` holds the contributions, and a `RoundBarrier` decides when its buckets close.
+For each round, a `RoundAccumulator` holds the workers' updates, and a `RoundBarrier` decides when to average them.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ ROUND_RATE_MARGIN = 2.0
 
 
 class SyncAggregator(Aggregator):
-    """The server's replica of the global model and the synchronous rounds that update it.
+    """The server's copy of the global model and the synchronous rounds that update it.
 
     Args:
-        replica: The replica to start from. It is updated in place.
+        replica: The global model to start from. It is updated in place.
         config: The run's configuration.
         limits: This server's timeouts and limits.
         members: The connected workers.
@@ -98,15 +98,17 @@ class SyncAggregator(Aggregator):
         self._copies: list[list[tuple[Floats, Floats]]] = []  # (source, copy) pairs of each copy in progress.
 
     def _allocate_residual(self) -> Floats:
-        """Return a zeroed residual: in a file if the memory policy asks for that and the disk has space."""
+        """Return a zeroed error-feedback residual, backed by a file if the model is very large and the disk has
+        space.
+        """
         size = self.replica.vector.size
         in_file = self.limits.file_allocator(size) if self.memory_policy.residual_on_disk else None
         return np.zeros(size, np.float32) if in_file is None else in_file
 
     def next_plan(self, *, stopping: bool) -> RoundPlan:
-        """Return the plan of the round after the last committed one. `stopping` says whether the run is ending."""
+        """Return the settings of the round after the last committed one. `stopping` says whether the run is ending."""
         round_, num_parameters, sizes = self.replica.position.round + 1, self.replica.vector.size, self.limits.sizes
-        # The final rounds of an earlier generation do not end a run that was extended.
+        # If a finished run was extended, its old final rounds must not end it again.
         recent = self.replica.history.last(MAX_FULL_SYNC_ROUNDS)
         plans = [entry.plan for entry in recent if entry.position.round > self.config.generation_round]
         if plans and not plans[-1].kind.is_regular:
@@ -124,7 +126,7 @@ class SyncAggregator(Aggregator):
         return plan
 
     def _may_sync_fully(self, count: int, num_parameters: int) -> bool:
-        """Return whether a full sync in rounds of `count` coordinates fits the traffic budget and the timeout."""
+        """Return whether the traffic budget and the timeout allow averaging the whole model, `count` values a round."""
         fraction = self.limits.full_sync_fraction
         if fraction == 0 or fraction * (self._sent_since_full_sync + num_parameters) < num_parameters:
             return False
@@ -136,7 +138,7 @@ class SyncAggregator(Aggregator):
         """Open a round for the available members.
 
         Args:
-            plan: The round's plan.
+            plan: The round's number, coordinate selection and wire dtype.
             now: Server time in seconds.
             reopened: Whether this restarts the open round. All participants must then send their contributions again.
         """
@@ -176,7 +178,7 @@ class SyncAggregator(Aggregator):
         self.barrier = None
 
     def make_weight_fn(self, plan: RoundPlan, contributors: Collection[Member]) -> WeightFn:
-        """Return the function that weighs the contributions to each bucket of a round with these contributors."""
+        """Return the function that computes the weights of these workers' updates when a round averages them."""
         names = {member.slot: member.name for member in contributors}
         workers = self.workers_counted_in_mean()
         workers += sorted(set(names.values()) - set(workers))
@@ -189,17 +191,17 @@ class SyncAggregator(Aggregator):
         return weigh
 
     def wait_for_previous_members(self, elapsed_s: float, now: float) -> None:
-        """Record the likely members of the previous server, so that the final round waits for them.
+        """Record the workers that the previous server probably had, so that the run's last round waits for them.
 
-        The inclusion table has rounds and no times, so the run's mean rate of rounds converts between the two.
-        Stragglers contribute rarely, and are therefore expected for as long as their slots would be reserved.
+        These are the workers whose updates the recovered model included recently. It records rounds and no times, so
+        the run's mean rate of rounds converts between the two. Stragglers contribute rarely and get a longer period.
 
         Args:
             elapsed_s: Run time of the recovered state in seconds.
         """
         last_round = self.replica.position.round
         if last_round == self.config.generation_round:
-            return  # No worker has progress that belongs to this generation.
+            return  # No round was committed since the run started, was rolled back or was extended.
         rounds_per_s = ROUND_RATE_MARGIN * last_round / elapsed_s if elapsed_s > 0 else 0.0
         for worker, entry in self.replica.inclusion.latest_by_worker().items():
             window_s = self.limits.recovery_timeout_s
@@ -210,9 +212,10 @@ class SyncAggregator(Aggregator):
                 self.disconnected.add(worker, "", entry.round, now)
 
     def _track_suspended_participants(self, now: float) -> None:
-        """Record the participants of the previous round that were suspended, before the next round opens.
+        """Record the workers that fell out of the previous round as disconnected, before the next round opens.
 
-        A worker that sent nothing to a final round is skipped, so that it does not delay further final rounds (R11).
+        A worker that sent nothing to one of the rounds that end the run is skipped, so that it does not delay the
+        rest.
         """
         round_ = self.replica.position.round
         if self.open_round is None:
@@ -224,7 +227,7 @@ class SyncAggregator(Aggregator):
                 self.disconnected.add(member.worker_id, member.name, round_, now)
 
     def autotune(self, now: float) -> str | None:
-        """Retune the regular rounds if that is due, and return a log line if their settings have changed."""
+        """Adapt the size and frequency of rounds if that is due, and return a log line if the size has changed."""
         return (
             self.tuner.autotune([member.stats.speed for member in self.members.active()], now)
             if self.tuner.is_due(now)
@@ -232,7 +235,7 @@ class SyncAggregator(Aggregator):
         )
 
     def add_contribution(self, member: Member, message: Contribution, now: float) -> bool:
-        """Add one message to the member's open round, and return whether it completed a bucket of the contribution.
+        """Add a chunk of a worker's update to its open round, and return whether it completed one range of values.
 
         Raises:
             RoundMismatchError, SelectionMismatchError, MalformedMessageError, NonFiniteError: If the message is
@@ -266,19 +269,19 @@ class SyncAggregator(Aggregator):
         return True
 
     def _is_participant(self, member: Member) -> bool:
-        """Return whether the open round of the member's aggregator was opened for this member."""
+        """Return whether the worker takes part in the open round, which for a straggler is its asynchronous round."""
         accumulator = self.aggregator_for(member).open_round
         return accumulator is not None and accumulator.slots.get(member.slot) == member.incarnation
 
     def on_member_returned(self, member: Member) -> None:
-        """Reactivate a member that is ready again, if it is a participant of the open round."""
+        """Let the open round wait again for one of its participants that has reconnected and caught up."""
         if self.barrier is not None and self._is_participant(member):
             member.become_active()
             self._quorum.on_member_returned(member)
             self.barrier.on_member_returned()
 
     def on_member_left(self, member: Member, now: float, *, permanently: bool) -> None:
-        """Drop a departed member's incomplete buckets, and expect it back unless it has left permanently."""
+        """Drop a departed worker's incomplete uploads, and expect it back unless it has left permanently."""
         accumulator = self.aggregator_for(member).open_round
         if accumulator is not None and self._is_participant(member):
             accumulator.drop_partial_contribution(member.slot)
@@ -289,7 +292,7 @@ class SyncAggregator(Aggregator):
 
     @property
     def is_final_round(self) -> bool:
-        """Whether a final round is open, or no round at all."""
+        """Whether the open round is one of those that end the run, or no round is open at all."""
         return self.open_round is None or self.open_round.plan.kind is RoundKind.FINAL
 
     def display_names(self, workers: Collection[bytes]) -> list[str]:
@@ -306,7 +309,7 @@ class SyncAggregator(Aggregator):
         return member.straggler_aggregator is None or work.records[member.name].update_steps == 0
 
     def commit(self, term: int, now: float) -> RoundAccumulator:
-        """Commit and return the open round, whose buckets must all be closed. Suspend the members that missed it."""
+        """Commit and return the open round, which must be fully averaged. Suspend the workers that missed it."""
         accumulator = self.open_round
         assert accumulator is not None
         assert self.barrier is not None
@@ -330,7 +333,7 @@ class SyncAggregator(Aggregator):
         return accumulator
 
     def aggregator_for(self, member: Member) -> Aggregator:
-        """Return a straggler's own aggregator, or this aggregator for any other member."""
+        """Return the object that runs the worker's rounds: a separate one for a straggler, and otherwise this one."""
         return member.straggler_aggregator or self
 
     def workers_counted_in_mean(self) -> list[str]:
@@ -345,23 +348,26 @@ class SyncAggregator(Aggregator):
         ] + self.disconnected.names_counted_in_mean(self.replica)
 
     def values_with_error_feedback(self, indexer: Indexer) -> Floats:
-        """Return the global model plus the residual at the given coordinates, as a new float32 array."""
+        """Return the global model plus the error-feedback residual at the given coordinates, as a new array."""
         values = self.replica.vector[indexer]
         return values + (0 if self.residual is None else self.residual[indexer])
 
     @property
     def accepts_async_updates(self) -> bool:
-        """Whether a straggler's update can be applied now. A commit overwrites the residual of closed buckets."""
+        """Whether a straggler's update can be added to the error-feedback residual now.
+
+        This is possible only until the open round starts averaging, because its commit overwrites the residual.
+        """
         return self.open_round is not None and not self.open_round.has_aggregated_buckets
 
     def apply_async_update(self, indexer: Indexer, update: Floats, incarnation: bytes, entry: InclusionEntry) -> None:
-        """Add a straggler's update to the residual, from which later rounds deliver it to the other workers.
+        """Add a straggler's update to the error-feedback residual, from which later rounds deliver it to the others.
 
         Args:
             indexer: The coordinates of the update.
             update: The weighted contribution, one float32 value per coordinate.
-            incarnation: The straggler's incarnation.
-            entry: Its new entry in the inclusion table, which the next commit sends to all members.
+            incarnation: ID of the straggler's process.
+            entry: The record that this update was applied, which the next commit sends to all members.
         """
         if self.residual is None:
             self.residual = self._allocate_residual()
@@ -375,14 +381,14 @@ class SyncAggregator(Aggregator):
     def copy_incrementally(
         self, vector_out: Floats | None, residual_out: Floats | None
     ) -> Generator[None, None, tuple[GlobalModelReplica, Floats | None]]:
-        """Copy the replica and the residual, yielding after each block so that rounds can continue.
+        """Copy the global model and the error-feedback residual, yielding after each block so that rounds can continue.
 
         Args:
             vector_out: Float32 array that receives the parameters. It is allocated if None.
             residual_out: Float32 array that receives the residual. It is allocated if None.
 
         Returns:
-            Copies of the replica and of the residual, if there is one, both as of the latest commit.
+            Copies of the model and of the residual, if there is one, both as of the latest commit.
         """
         replica, residual = self.replica, self.residual
         arrays = [(replica.vector, np.empty_like(replica.vector) if vector_out is None else vector_out)]
@@ -402,7 +408,7 @@ class SyncAggregator(Aggregator):
         return replica.copy(arrays[0][1]), None if residual is None else arrays[1][1]
 
     def _update_copies(self, indexer: Indexer) -> None:
-        """Update the copies in progress at coordinates that have changed."""
+        """Write changed coordinates into the unfinished copies of the model that checkpoints and downloads take."""
         for arrays in self._copies:
             for values, copy in arrays:
                 copy[indexer] = values[indexer]
