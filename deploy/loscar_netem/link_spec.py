@@ -147,7 +147,8 @@ class LinkSpec:
             case _:
                 raise ConfigError(
                     f"link: unknown item {item!r}: use one of {', '.join(LINK_PRESETS)}, and after it or alone "
-                    "rtt=200ms, delay-up=10ms, jitter=20ms, dist=normal, rate=10mbit, up=1mbit, outage=5s@30s or reset@20s"
+                    "rtt=200ms, delay-up=10ms, jitter=20ms, dist=normal, rate=10mbit, up=1mbit, outage=5s@30s "
+                    "or reset@20s"
                 )
         return replace(self, **{side: replace(getattr(self, side), **change) for side in sides})
 
