@@ -1,5 +1,5 @@
 # `make docs` builds the site into site/ and treats warnings as errors. The site loads nothing from the network, and
-# it can be opened from disk.
+# it can be opened from disk. Its search needs a web server, such as `mkdocs serve`.
 site_name: LOSCAR
 site_description: Train one PyTorch model on several machines over ordinary internet connections
 docs_dir: docs
@@ -35,16 +35,11 @@ theme:
         icon: material/weather-sunny
         name: Light colors
 
-extra:
-  polyfills:
-    - iframe-worker.js # Otherwise the offline plugin loads it from the network.
-
 extra_css:
   - site.css
 
 plugins:
   - search
-  - offline
   - mkdocstrings:
       handlers:
         python:
