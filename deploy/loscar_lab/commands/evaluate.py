@@ -72,7 +72,7 @@ def _measure_landscape(args: Namespace, path: Path, task: str, data_dir: Path | 
     landscape = LossLandscape.load(load_task(task, data_dir), path, models)
     if args.surface is not None:
         try:
-            plot_surface(landscape.compute_loss_surface(0, 1), args.compute_loss_surface)
+            plot_surface(landscape.compute_loss_surface(0, 1), args.surface)
         except (OSError, ValueError) as error:
             raise ConfigError(f"--surface {args.surface} cannot be written: {error}") from None
     return valley_to_json(landscape.measure_valley_width()) if args.sharpness else {}
