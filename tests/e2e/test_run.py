@@ -325,9 +325,9 @@ def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
     assert "global model: test accuracy 0." in terminal.text
     assert "Traceback" not in terminal.text
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
-    shown = re.findall(r"round\x1b\[0m \x1b\[1m([\d,]+)", terminal.text)[-1]
+    last_phase = re.findall(r"phase\x1b\[0m \x1b\[1m(\w+)", terminal.text)[-1]
     assert f"after {summary['rounds']} + 1 final rounds" in terminal.text
-    assert int(shown.replace(",", "")) == summary["rounds"] + 1
+    assert last_phase == "finished", "the table must end with the final status"
     assert summary["stopped"] == "interrupted"
     assert summary["final"] == "dense"
     assert (tmp_path / "out" / "model.safetensors").is_file()
