@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks import _bench, _charts, figures
 from benchmarks.papers.paper import FIGURES, HEADINGS, MERGES
-from loscar_cli.run_dir.reader import RunData, load_run
+from loscar_cli.run_dir.reader import RecordedRun, load_run
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, rounds_to_cover_model, select
 from loscar_lab.report import plots
 from loscar_lab.report.timeline import in_flight_spans, training_spans
@@ -45,7 +45,7 @@ DENSITY = 0.05
 NUM_SHOWN = 60
 
 
-def run(directory: Path, label: str, *flags: str) -> RunData:
+def run(directory: Path, label: str, *flags: str) -> RecordedRun:
     """Execute `loscar run` with `directory` as its output, and load the results."""
     print(f"loscar run {' '.join(flags)}", file=sys.stderr, flush=True)
     _bench.run_summary([*COMMON_OPTIONS, *flags], directory)
@@ -63,7 +63,7 @@ def timeline(scratch: Path) -> Figure:
     )
 
 
-def draw_timeline(*runs: RunData) -> Figure:
+def draw_timeline(*runs: RecordedRun) -> Figure:
     """Plot each worker's training thread over a few seconds, with its contributions in flight above it."""
     styles: dict[str, dict[str, Any]] = {
         "compute": {"color": plots.SKY, "label": "computing"},

@@ -75,14 +75,14 @@ def write_rate(bytes_per_s: float) -> str:
     return _format_exactly(bytes_per_s, _RATES, ("gbit", "mbit", "kbit", "bit"))
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration for display, rounded to about three digits: `1.5 s`."""
     scales = ((1.0, "ms", 1e-3), (120.0, "s", 1.0), (7200.0, "min", 60.0), (math.inf, "h", 3600.0))
     unit, value = next((unit, seconds / unit_s) for limit_s, unit, unit_s in scales if seconds < limit_s)
     return f"{value:.3g} {unit}" if value < 100 else f"{value:.0f} {unit}"
 
 
-def size(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Format a number of bytes for display: `1.2 MB`."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 1000:
@@ -91,7 +91,7 @@ def size(count: float) -> str:
     return f"{count:.1f} TB"
 
 
-def speed(bytes_per_s: float) -> str:
+def format_rate(bytes_per_s: float) -> str:
     """Format a rate for display, in bits per second: `40.8 Mbit/s`."""
     rate = 8 * bytes_per_s
     return f"{rate / 1e6:.3g} Mbit/s" if rate >= 1e5 else f"{rate / 1e3:.3g} kbit/s"

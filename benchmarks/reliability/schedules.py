@@ -17,7 +17,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from random_schedules import Chaos
+from random_schedules import RandomSchedule
 from test_recovery import DEATHS
 from test_schedules import SCHEDULES
 
@@ -30,7 +30,7 @@ FIRST_SEED = 10_000
 MIN_FAULTS = 3
 """Only schedules with at least this many faults count toward the target."""
 
-KINDS: dict[str, Chaos] = {
+KINDS: dict[str, RandomSchedule] = {
     **{name: chaos for name, chaos in SCHEDULES.items() if chaos.cut},
     **{f"{name}, servers die" if name in SCHEDULES else name: chaos for name, chaos in DEATHS.items()},
 }

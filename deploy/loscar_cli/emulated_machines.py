@@ -32,7 +32,7 @@ class EmulatedMachines:
 
 
 def read_machines(args: Namespace) -> EmulatedMachines:
-    """Parse `--batch-size` and the options declared by `options.add_machines`.
+    """Parse `--batch-size` and the options declared by `options.add_emulated_worker_options`.
 
     This also sets the defaults in `args` that depend on other options: `duration`, `eval_every` and `slowdown`.
 

@@ -20,7 +20,7 @@ from typing import Any
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar_core.errors import ConfigError, LoscarError
 
-FORMATS = ("auto", "text", "json")
+LOG_FORMATS = ("auto", "text", "json")
 FORMAT_ENV_VAR = "LOSCAR_LOG_FORMAT"
 EXTRA_FIELDS = ("hint", "exit_code")
 
@@ -83,8 +83,8 @@ def configure(level: str, style: str) -> None:
         ConfigError: If `style` is not one of these values.
     """
     global _json_formatter, _report_errors_as_json
-    if style not in FORMATS:
-        raise ConfigError(f"{FORMAT_ENV_VAR}={style}: it must be one of {', '.join(FORMATS)}")
+    if style not in LOG_FORMATS:
+        raise ConfigError(f"{FORMAT_ENV_VAR}={style}: it must be one of {', '.join(LOG_FORMATS)}")
     handler = TqdmLogHandler()
     if style == "text" or (style == "auto" and sys.stderr.isatty()):
         handler.setFormatter(TextFormatter())
@@ -106,7 +106,7 @@ def set_context(**context: str) -> None:
         _json_formatter.context = {**_json_formatter.context, **context}
 
 
-def stdout_is_collected() -> bool:
+def stdout_goes_to_log_collector() -> bool:
     """Return whether logs are JSON and standard output is not a terminal, so that plain text must not be printed."""
     return _json_formatter is not None and not sys.stdout.isatty()
 

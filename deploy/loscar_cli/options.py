@@ -1,6 +1,6 @@
 """Declares and parses command-line options, mostly from the fields of configuration dataclasses.
 
-`add_fields` declares the options of a dataclass (see `loscar_core.options`), `read_fields` parses their values, and
+`add_dataclass_options` declares the options of a dataclass (see `loscar_core.options`), `read_dataclass_options` parses their values, and
 `to_settings` converts them back for a configuration file. argparse keeps the values as strings and this module parses
 them, so that an invalid value produces one line and a specific exit code instead of the usage text.
 
@@ -21,7 +21,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from loscar_cli.log_format import FORMATS
+from loscar_cli.log_format import LOG_FORMATS
 from loscar_core.errors import ConfigError
 from loscar_core.options import Option, iter_options
 from loscar_core.units import read_count, read_duration, read_size, write_count, write_duration
@@ -35,7 +35,7 @@ E = TypeVar("E", bound=Enum)
 Group: TypeAlias = argparse._ActionsContainer
 
 
-class Default(str):
+class DefaultOptionValue(str):
     """Marks a string as an option's default, so that it can be distinguished from the same value given by the user."""
 
     __slots__ = ()
@@ -134,7 +134,7 @@ def to_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def add_fields(group: Group, cls: type, *names: str, exclude: Collection[str] = ()) -> None:
+def add_dataclass_options(group: Group, cls: type, *names: str, exclude: Collection[str] = ()) -> None:
     """Declare the options of dataclass `cls`, or only those in `names`. Options without a help text are hidden."""
     for name, field, spec in iter_options(cls):
         if name in exclude or (names and name not in names):
@@ -147,13 +147,13 @@ def add_fields(group: Group, cls: type, *names: str, exclude: Collection[str] = 
             kwargs = {"nargs": "?", "const": True, "default": False, "metavar": spec.metavar}
         else:
             default = "auto" if spec.allows_auto and str not in types else _format_default(field.name, field.default)
-            kwargs = {"default": None if default is None else Default(default), "metavar": spec.metavar}
+            kwargs = {"default": None if default is None else DefaultOptionValue(default), "metavar": spec.metavar}
             if types == (Path,):
                 kwargs["type"] = Path
         group.add_argument(to_flag(name), help=spec.help or argparse.SUPPRESS, **kwargs)
 
 
-def read_fields(cls: type, args: Namespace, *names: str) -> dict[str, Any]:
+def read_dataclass_options(cls: type, args: Namespace, *names: str) -> dict[str, Any]:
     """Parse the options of dataclass `cls`, or only those in `names`, into keyword arguments for its constructor.
 
     Raises:
@@ -175,7 +175,7 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
     """Parse the value of one option according to its field's types, unit suffix (`_s`, `_bytes`) and bounds."""
     if not isinstance(text, str):  # argparse has already converted paths and flags.
         return text
-    text = str(text)  # Some libraries reject subclasses of str, such as `Default`.
+    text = str(text)  # Some libraries reject subclasses of str, such as `DefaultOptionValue`.
     if spec.allows_auto and text == "auto":
         return text if str in types else None
     if spec.allows_auto and int in types:
@@ -223,7 +223,9 @@ def _format_default(field: str, value: Any) -> str | None:
 def explicit_options(cls: type, args: Namespace) -> dict[str, Any]:
     """Return the unparsed values of the options of dataclass `cls` that the user gave explicitly, by option name."""
     values = {name: getattr(args, name, None) for name, _, _ in iter_options(cls)}
-    return {name: text for name, text in values.items() if text is not None and not isinstance(text, Default)}
+    return {
+        name: text for name, text in values.items() if text is not None and not isinstance(text, DefaultOptionValue)
+    }
 
 
 def to_settings(config: Any) -> dict[str, Any]:
@@ -279,22 +281,22 @@ def add_run_config(parser: ArgumentParser, *exclude: str) -> None:
     """Declare the options of `RunConfig`, except those named in `exclude`."""
     from loscar_core.protocol.config import RunConfig
 
-    add_fields(parser.add_argument_group("run length"), RunConfig, *LENGTH_OPTIONS, exclude=exclude)
-    add_fields(parser.add_argument_group("synchronization"), RunConfig, exclude=(*LENGTH_OPTIONS, *exclude))
+    add_dataclass_options(parser.add_argument_group("run length"), RunConfig, *LENGTH_OPTIONS, exclude=exclude)
+    add_dataclass_options(parser.add_argument_group("synchronization"), RunConfig, exclude=(*LENGTH_OPTIONS, *exclude))
 
 
-def add_timeouts(parser: ArgumentParser) -> None:
+def add_timeout_options(parser: ArgumentParser) -> None:
     from loscar_core.server.config import ServerLimits
 
-    add_fields(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUT_OPTIONS)
+    add_dataclass_options(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUT_OPTIONS)
 
 
-def add_task(parser: ArgumentParser, *, per_worker: bool = False) -> None:
+def add_task_options(parser: ArgumentParser, *, per_worker: bool = False) -> None:
     """Declare the options that select the training task. With `per_worker`, `--batch-size` accepts a list."""
     from loscar._runner.config import WorkerOptions
 
     group = parser.add_argument_group("built-in tasks")
-    add_fields(group, WorkerOptions, *TASK_OPTIONS, *(() if per_worker else ("batch_size",)))
+    add_dataclass_options(group, WorkerOptions, *TASK_OPTIONS, *(() if per_worker else ("batch_size",)))
     if per_worker:
         group.add_argument(
             "--batch-size", metavar="N[,N…]", help="batch size for all or for each worker (default: task's)"
@@ -333,42 +335,42 @@ def add_server_address(parser: ArgumentParser) -> None:
     """Declare `--server` in the syntax that workers accept, including shards and alternative addresses."""
     from loscar._runner.config import WorkerOptions
 
-    add_fields(parser, WorkerOptions, "server")
+    add_dataclass_options(parser, WorkerOptions, "server")
 
 
-def add_json(parser: ArgumentParser, text: str = "print the result as JSON") -> None:
+def add_json_option(parser: ArgumentParser, text: str = "print the result as JSON") -> None:
     parser.add_argument("--json", action="store_true", help=text)
 
 
-def add_monitoring(parser: ArgumentParser) -> None:
+def add_monitoring_options(parser: ArgumentParser) -> None:
     """Declare `--metrics` and `--log-format`."""
     group = parser.add_argument_group("logging and metrics")
     group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port")
     text = "auto means text on a terminal and JSON lines otherwise (default: $LOSCAR_LOG_FORMAT, else auto)"
-    group.add_argument("--log-format", choices=FORMATS, help=text)
+    group.add_argument("--log-format", choices=LOG_FORMATS, help=text)
 
 
-def add_dashboard(parser: ArgumentParser) -> None:
+def add_dashboard_option(parser: ArgumentParser) -> None:
     text = "serve the web dashboard here; port 0 picks a free port"
     parser.add_argument("--dashboard", metavar="HOST:PORT", help=text)
 
 
-def add_machines(parser: ArgumentParser, *, link: bool = True) -> None:
+def add_emulated_worker_options(parser: ArgumentParser, *, link: bool = True) -> None:
     """Declare the number, speed and devices of emulated workers, and their network links unless `link` is false."""
     group = parser.add_argument_group("workers")
     group.add_argument("--workers", metavar="N", default="4", help="number of workers")
     if link:
         text = "emulated link for all workers, or one per worker separated by ;"
-        group.add_argument("--link", metavar="SPEC", default=Default(DEFAULT_LINK), help=text)
+        group.add_argument("--link", metavar="SPEC", default=DefaultOptionValue(DEFAULT_LINK), help=text)
     group.add_argument("--slowdown", metavar="F[,F…]", help="slowdown factor of each worker (default: 1,1,1,2)")
     text = "minimum duration of a step, enforced by sleeping; in a simulation, the simulated duration"
-    group.add_argument("--step-time", metavar="TIME", default=Default("10ms"), help=text)
+    group.add_argument("--step-time", metavar="TIME", default=DefaultOptionValue("10ms"), help=text)
     text = "device for all or for each worker: cpu, cuda, cuda:1 or auto"
-    group.add_argument("--device", metavar="NAME[,NAME…]", default=Default("cpu"), help=text)
+    group.add_argument("--device", metavar="NAME[,NAME…]", default=DefaultOptionValue("cpu"), help=text)
     group.add_argument("--target-loss", metavar="L", help="stop when the average model reaches this test loss")
 
 
-def add_trackers(parser: ArgumentParser) -> None:
+def add_tracker_options(parser: ArgumentParser) -> None:
     """Declare `--report-to`, which selects experiment trackers."""
     parser.add_argument(
         "--report-to",
@@ -391,7 +393,7 @@ def read_run_config(args: Namespace) -> RunConfig:
     from loscar_core.protocol.config import RunConfig
     from loscar_proto.system.plugins import load_method
 
-    values = read_fields(RunConfig, args)
+    values = read_dataclass_options(RunConfig, args)
     method = load_method(values["method"])
     shard = values["shard"]
     values |= {"method": method.to_spec(), "seed": shard.derive_seed(values["seed"])}
@@ -419,7 +421,7 @@ def read_server_limits(args: Namespace) -> ServerLimits:
     """Build the server's limits, including the heartbeat interval and full-sync budget that follow from the options."""
     from loscar_core.server.config import ServerLimits
 
-    values = read_fields(ServerLimits, args)
+    values = read_dataclass_options(ServerLimits, args)
     if hasattr(args, "workers"):  # A command that starts its own workers waits for all of them.
         values["min_workers"] = parse_int("--workers", args.workers, 1)
     return ServerLimits(

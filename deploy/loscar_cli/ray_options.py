@@ -45,10 +45,10 @@ def read_ray_options(args: Namespace) -> RayOptions | None:
         raise ConfigError(
             f"{options.to_flag(next(iter(explicit)))} is for runs on a Ray cluster: it needs --ray-address"
         )
-    ray = RayOptions(**options.read_fields(RayOptions, args))
+    ray = RayOptions(**options.read_dataclass_options(RayOptions, args))
     if ray.working_dir is not None and not ray.working_dir.is_dir():
         raise ConfigError(f"--working-dir {ray.working_dir} is not a directory")
-    if not isinstance(args.link, options.Default) and set(args.link.split(";")) != {"none"}:
+    if not isinstance(args.link, options.DefaultOptionValue) and set(args.link.split(";")) != {"none"}:
         raise ConfigError("--link is not supported on a Ray cluster: its nodes use their real network")
     if args.target_loss is not None or args.eval_every != "0":
         raise ConfigError("--target-loss and --eval-every need the workers to run on this machine")
@@ -56,9 +56,9 @@ def read_ray_options(args: Namespace) -> RayOptions | None:
         raise ConfigError("--dashboard on a Ray cluster requires a token: set LOSCAR_TOKEN")
     args.link = "none"
     args.slowdown = args.slowdown or "1"
-    if isinstance(args.step_time, options.Default):
+    if isinstance(args.step_time, options.DefaultOptionValue):
         args.step_time = "0s"
-    if isinstance(args.device, options.Default):
+    if isinstance(args.device, options.DefaultOptionValue):
         args.device = ",".join("auto" if r["num_gpus"] else "cpu" for r in worker_resources(ray, args.workers))
     return ray
 

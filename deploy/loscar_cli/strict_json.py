@@ -17,5 +17,5 @@ def print_json(value: Any) -> None:
 
 
 def _to_builtin(value: Any) -> Any:
-    """Convert a NumPy scalar to float, or a subclass of str (such as `options.Default`) to str."""
+    """Convert a NumPy scalar to float, or a subclass of str (such as `options.DefaultOptionValue`) to str."""
     return str(value) if isinstance(value, str) else float(value)

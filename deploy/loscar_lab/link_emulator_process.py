@@ -70,7 +70,7 @@ def main(listen: str, to: str, spec: str, seed: int) -> int:
 
     def print_line(line: str) -> None:
         print(line, flush=True)
-        if log_format.stdout_is_collected():
+        if log_format.stdout_goes_to_log_collector():
             log.info(line)
 
     log_format.set_context(role="link")

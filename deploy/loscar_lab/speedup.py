@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from loscar_cli.run_dir.reader import LossCurve, RunData
+from loscar_cli.run_dir.reader import LossCurve, RecordedRun
 
 BENCHMARK_RANGES = (
     (1.0, 1.0, 1.0),
@@ -56,7 +56,7 @@ def describe_expected(low: float, high: float) -> str:
     return f"{low:.1f}× to {high:.1f}× over the fastest machine alone"
 
 
-def measured_speedup(run: RunData, alone: RunData, target_loss: float | None = None) -> float | None:
+def measured_speedup(run: RecordedRun, alone: RecordedRun, target_loss: float | None = None) -> float | None:
     """Return the time that `alone` needs to reach a loss, divided by the time that `run` needs.
 
     The loss is `target_loss` if both runs reach it, and otherwise the lowest loss that both reach.
@@ -64,7 +64,7 @@ def measured_speedup(run: RunData, alone: RunData, target_loss: float | None = N
     Returns:
         None if the runs have no comparable loss curves.
     """
-    curve, baseline = run.curve(), alone.curve()
+    curve, baseline = run.loss_curve(), alone.loss_curve()
     if curve is None or baseline is None or curve.what != baseline.what:
         return None
     level = max(min(curve.loss), min(baseline.loss))

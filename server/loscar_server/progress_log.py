@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
-from loscar_core.units import span
+from loscar_core.units import format_duration
 
 log = logging.getLogger("loscar.server")
 
@@ -20,9 +20,11 @@ LATE_INTERVAL_S = 60.0
 
 def format_progress(status: RunStatus) -> str:
     """Format a run's progress as one line. Values that are unknown, such as an unreported loss, are omitted."""
-    parts = [f"{span(status.elapsed_s)} elapsed" if status.progress is None else f"{status.progress:.0%} done"]
+    parts = [
+        f"{format_duration(status.elapsed_s)} elapsed" if status.progress is None else f"{status.progress:.0%} done"
+    ]
     if status.eta_s is not None:
-        parts.append(f"{span(status.eta_s)} left")
+        parts.append(f"{format_duration(status.eta_s)} left")
     if losses := [member.loss for member in status.members if member.loss is not None]:
         parts.append(f"loss {sum(losses) / len(losses):.4f}")
     steps_per_second = sum(member.steps_per_second or 0.0 for member in status.members)

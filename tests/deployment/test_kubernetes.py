@@ -345,7 +345,7 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     node = Node(tmp_path / "node", processes)
     listening = {"LOSCAR_ARGS": f"--listen {address} --start-delay 0s --linger 0s --rounds 1000000"}
     server = node.start("StatefulSet", "loscar-server", **listening)
-    server.says("listening on")
+    server.wait_for_output("listening on")
 
     # The kubelet sends its probes without the token.
     container = node.container("StatefulSet", "loscar-server")
@@ -364,18 +364,18 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
         "LOSCAR_ARGS": "--step-time 5ms",
     }
     worker = node.start("Job", "loscar-worker", **changes)
-    worker.says("joined run")
+    worker.wait_for_output("joined run")
     # An evicted worker drains, and exits with a nonzero status so that its index does not count as complete.
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 128 + signal.SIGTERM, worker.err
-    server.says("loscar-worker-0 left: left")
+    server.wait_for_output("loscar-worker-0 left: left")
     worker = node.start("Job", "loscar-worker", **changes)
-    worker.says("resumes from")
+    worker.wait_for_output("resumes from")
     # The server's pod is replaced, and the new server resumes the run at the same address.
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM, server.err
     server = node.start("StatefulSet", "loscar-server", **listening)
-    worker.says("connected again")
+    worker.wait_for_output("connected again")
     assert "resuming run" in server.err
     # kubectl exec loscar-server-0 -- loscar stop --token-file /etc/loscar/token
     stop = processes.loscar("stop", "--server", address, "--token-file", str(tmp_path / "node" / "etc" / "token"))

@@ -270,7 +270,7 @@ class TestOnACluster:
         for process in cluster.actors():
             process.suspend()  # No actor can shut down gracefully.
         driver.process.signal(signal.SIGINT)
-        driver.process.says("interrupt again to stop immediately", TIMEOUT_S)
+        driver.process.wait_for_output("interrupt again to stop immediately", TIMEOUT_S)
         driver.process.signal(signal.SIGINT)
         assert driver.wait() == 130, driver.text
         assert not (tmp_path / "out" / "summary.json").exists()
@@ -295,7 +295,7 @@ class TestOnACluster:
         restarted = wait_until(restarted_worker, "both actors restart", TIMEOUT_S)
         driver.wait_for_progress()
         restarted.kill()
-        driver.process.says(" exited with status 4: Ray will not restart the actor: ", TIMEOUT_S)
+        driver.process.wait_for_output(" exited with status 4: Ray will not restart the actor: ", TIMEOUT_S)
         driver.wait_for_progress()
         driver.process.signal(signal.SIGINT)
         assert driver.wait() == 0, driver.text

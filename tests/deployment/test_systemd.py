@@ -214,20 +214,20 @@ def test_units_train_with_tls_and_survive_sigterm(tmp_path: Path, processes: Pro
         ),
         cwd=HARNESS,
     )  # fmt: skip
-    worker.says("joined run")
+    worker.wait_for_output("joined run")
     wait_until((states["worker"] / "unit.state").exists, "the worker saves a checkpoint")
     kill = getattr(signal, unit("loscar-worker@.service")["Service"]["KillSignal"])
     worker.signal(kill)
     assert worker.wait() == 0, worker.err
-    server.says("w0 left: left")
+    server.wait_for_output("w0 left: left")
     restarted = processes.loscar(*worker.arguments[3:], cwd=HARNESS)
-    restarted.says("resumes from")
+    restarted.wait_for_output("resumes from")
     # `systemctl restart` of the server.
     server.signal(getattr(signal, unit("loscar-server.service")["Service"]["KillSignal"]))
     assert server.wait() in REQUESTED_EXIT_CODES, server.err
     assert "paused run" in server.err
     server = processes.loscar(*server.arguments[3:])
-    restarted.says("connected again")
+    restarted.wait_for_output("connected again")
     assert "resuming run" in server.err
     flags = ["--server", listen, "--token-file", str(credentials / "token"), "--tls-ca", str(credentials / "ca.pem")]
     flags += ["--tls-cert", str(credentials / "worker.pem"), "--tls-key", str(credentials / "worker-key.pem")]

@@ -163,9 +163,9 @@ def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
             for own, process in background:
                 finish(own, process)
         else:
-            process = processes.line(command_of(step, port), folder, LOSCAR_JOIN=join_url)
+            process = processes.shell(command_of(step, port), folder, LOSCAR_JOIN=join_url)
             if step.says or step.behind:
-                process.says(step.says)
+                process.wait_for_output(step.says)
                 join_url = "".join(re.findall(r"--join (\S+)", process.out)) or join_url
                 background.append((step, process))
             else:

@@ -44,8 +44,8 @@ def test_sent_contributions_round_trip(tmp_path: Path) -> None:
     loaded = list(read_sent(path))
     assert [(t.incarnation.hex(), t.plan, t.term) for t in loaded] == [("ab" * 16, r.plan, *r.terms) for r in records]
     assert all(t.sent.tobytes() == r.sent.tobytes() for t, r in zip(loaded, records, strict=True))
-    assert loaded[0].chosen is None
-    np.testing.assert_array_equal(loaded[1].chosen, records[1].indices)
+    assert loaded[0].indices is None
+    np.testing.assert_array_equal(loaded[1].indices, records[1].indices)
     for size in range(path.stat().st_size - 1, 0, -7):
         os.truncate(path, size)
         assert len(list(read_sent(path))) <= 1
@@ -63,9 +63,9 @@ class AuditedModel:
             vector_to_parameters(parameters_to_vector(self.model.parameters()) + delta, self.model.parameters())
 
     def step(self, delta: float) -> None:
-        self.audit_log.stepping()
+        self.audit_log.before_step()
         self.change(delta)
-        self.audit_log.stepped()
+        self.audit_log.after_step()
 
     def merge(self, update: ModelUpdate, delta: float) -> None:
         self.audit_log.before_merge(update)
@@ -106,10 +106,10 @@ def test_progress_discarded_after_a_long_absence_does_not_count(audited: Audited
 
 
 def test_reset_clears_the_audit_log(audited: AuditedModel) -> None:
-    audited.audit_log.lives = [("former", 0, 3)]
+    audited.audit_log.earlier_ranges = [("former", 0, 3)]
     audited.step(1.0)
     audited.merge(ResetUpdate(None, EMPTY), -7.0)
-    assert audited.audit_log.lives == []
+    assert audited.audit_log.earlier_ranges == []
     assert not audited.audit_log.learned.any()
     audited.step(0.5)
     np.testing.assert_allclose(audited.audit_log.learned, np.full(SIZE, 0.5), atol=1e-6)

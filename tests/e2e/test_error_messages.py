@@ -60,7 +60,7 @@ def busy_address() -> Iterator[str]:
 def test_help_works_without_unicode(processes: Processes) -> None:
     """A command must not fail because the terminal's encoding lacks a character, such as a dash."""
     for encoding in ("latin-1", "ascii"):
-        process = processes.line("loscar server --help", PYTHONIOENCODING=encoding)
+        process = processes.shell("loscar server --help", PYTHONIOENCODING=encoding)
         assert process.wait() == 0, process.err
         assert "--advertise HOST[:PORT][,...]" in process.out
 
@@ -75,7 +75,7 @@ def test_closed_port_is_reported(processes: Processes) -> None:
 
 def test_port_of_another_program_is_reported(processes: Processes, tmp_path: Path) -> None:
     page = processes.python("-m", "http.server", "0", "--bind", "127.0.0.1", cwd=tmp_path)
-    page.says("Serving HTTP on")
+    page.wait_for_output("Serving HTTP on")
     address = "127.0.0.1:" + page.out.partition("port ")[2].split()[0]
     for command in ("status", "doctor"):
         process = processes.loscar(command, "--server", address)

@@ -22,7 +22,7 @@ from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._runner.eval_snapshots import EvalSnapshotWriter
 from loscar.tasks.tiny_imagenet import _load_pixels
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_core.errors import LoscarError, ResourceError
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.server.status import RunStatus
@@ -66,7 +66,7 @@ def results(directory: Path) -> None:
 
 
 def identity(directory: Path) -> None:
-    create_identity(directory / JoinUrlIssuer.IDENTITY_FILE)
+    create_self_signed_certificate(directory / JoinUrlIssuer.IDENTITY_FILE)
 
 
 def plot(directory: Path) -> None:
@@ -129,7 +129,7 @@ def test_unwritable_logs_do_not_end_the_run(processes: Processes, tmp_path: Path
     for path in (metrics, events):
         path.symlink_to("/dev/full")
     options = f"--task tiny_task:Tiny --workers 1 --link none --rounds 60 --eval-every 20 --output {out}"
-    run = processes.line(f"ulimit -f 8; exec loscar run {options}", cwd=HARNESS)  # Limit files to 8 KiB.
+    run = processes.shell(f"ulimit -f 8; exec loscar run {options}", cwd=HARNESS)  # Limit files to 8 KiB.
     assert run.wait() == 0, run.err
     assert load_file(out / "model.safetensors")
     assert json.loads((out / "summary.json").read_text())["rounds"] == 60
@@ -152,7 +152,7 @@ def test_run_retries_saving_its_model(processes: Processes, tmp_path: Path) -> N
     model.symlink_to("/dev/full")
     options = ["--task", "tiny_task:Tiny", "--workers", "1", "--link", "none", "--rounds", "5"]
     run = processes.loscar("run", *options, "--output", str(model.parent), cwd=HARNESS)
-    run.says(f"{model} cannot be written: No space left on device; retrying for 10 minutes")
+    run.wait_for_output(f"{model} cannot be written: No space left on device; retrying for 10 minutes")
     model.unlink()
     assert run.wait() == 0, run.err
     assert load_file(model)

@@ -18,14 +18,14 @@ from typing import Any
 
 import pytest
 import torch
-from audited_workers import Gate, free_address
+from audited_workers import SwitchableProxy, free_address
 from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
 
 import loscar
 from loscar.tasks import load_task
 from loscar_cli.main import main
-from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_core.errors import (
     AuthenticationError,
     ConfigError,
@@ -45,7 +45,7 @@ FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker
 
 def join_commands(server: Process) -> tuple[str, str]:
     """Return the shell command and the Python call that the server prints for joining."""
-    server.says("To create or revoke join URLs")
+    server.wait_for_output("To create or revoke join URLs")
     match = re.search(r"^(loscar worker .*)\n.*\n(loscar\.join\(.*\))$", server.out, re.MULTILINE)
     assert match is not None, server.out
     return match[1], match[2]
@@ -67,13 +67,13 @@ def get_status(join_url: str) -> Any:
 def test_printed_join_commands_are_enough_to_train(processes: Processes, tmp_path: Path) -> None:
     """The commands use the installed program, and the token appears in no log or output file."""
     flags = "--min-workers 3 --rounds 8 --log-level warning"
-    server = processes.line(f"loscar server --listen 0.0.0.0:0 {flags}", tmp_path, XDG_STATE_HOME=str(tmp_path))
+    server = processes.shell(f"loscar server --listen 0.0.0.0:0 {flags}", tmp_path, XDG_STATE_HOME=str(tmp_path))
     script_command, call = join_commands(server)
     assert script_command.endswith(" -- python train.py")
     command = script_command.removesuffix(" -- python train.py")
     models = [tmp_path / f"{i}.safetensors" for i in range(2)]
     more = [f"--log-level debug --save-model {model} --output {tmp_path / 'out' / model.stem}" for model in models]
-    workers = [processes.line(f"{command} --task digits {options}", tmp_path) for options in more]
+    workers = [processes.shell(f"{command} --task digits {options}", tmp_path) for options in more]
     model = load_task("digits").make_model(0)
     with eval(call, {"loscar": loscar, "model": model}) as session:
         session.finish()
@@ -94,7 +94,7 @@ def test_printed_join_commands_are_enough_to_train(processes: Processes, tmp_pat
 
 def test_invite_waits_for_the_server_to_start(processes: Processes, tmp_path: Path) -> None:
     invitation = processes.loscar("invite", str(tmp_path))
-    invitation.says("waiting for a server to start")
+    invitation.wait_for_output("waiting for a server to start")
     processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
     assert invitation.wait() == 0, invitation.err
     assert "loscar worker --join loscar://127.0.0.1:" in invitation.out
@@ -155,23 +155,23 @@ def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Pr
     issuer = JoinUrlIssuer(tmp_path)
     anna, admin = issuer.issue("anna"), issuer.issue("admin", may_stop=True)
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
-        server.says("w joined at slot 0 (join URL anna, address 127.0.0.1)")
+        server.wait_for_output("w joined at slot 0 (join URL anna, address 127.0.0.1)")
         assert [(member.join_url_name, member.address) for member in get_status(anna).members] == [
             ("anna", "127.0.0.1")
         ]
         assert main(["fetch", "--join", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
-        server.says("a client (join URL anna, address 127.0.0.1) fetches the model")
+        server.wait_for_output("a client (join URL anna, address 127.0.0.1) fetches the model")
         assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
-        server.says("join URL anna may not stop the run")
+        server.wait_for_output("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
         session._properties.primary.communicator.stop_run("a client that does not check")
-        server.says(
+        server.wait_for_output(
             "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
         )
         assert not get_status(anna).stop_reason
         assert main(["stop", "--join", admin]) == 0
-        server.says("a client (join URL admin, address 127.0.0.1) asked to stop the run")
+        server.wait_for_output("a client (join URL admin, address 127.0.0.1) asked to stop the run")
         assert session.finish()
 
 
@@ -201,15 +201,15 @@ def test_worker_reconnects_through_a_forwarder(
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # gRPC must ignore this proxy.
     server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
     join_url = json.loads(server.out)["join"]
-    gate = Gate(server.address)
+    gate = SwitchableProxy(server.address)
     try:
         forwarded_url = join_url.replace(
             server.address, f"127.0.0.1:1,{gate.address}"
         )  # The first address is unreachable.
         with loscar.join(forwarded_url, torch.nn.Linear(3, 2)) as session:
-            gate.shut()
+            gate.disable()
             wait_until(lambda: not session.connected, "the connection is lost")
-            gate.open()
+            gate.enable()
             wait_until(lambda: session.step() or session.connected, "the worker reconnects")
             assert session.reconnects == 1
             session.close()
@@ -267,7 +267,7 @@ class Impostor:
 def identities(tmp_path: Path) -> list[Path]:
     paths = [tmp_path / name / JoinUrlIssuer.IDENTITY_FILE for name in ("right", "wrong")]
     for identity in paths:
-        create_identity(identity)
+        create_self_signed_certificate(identity)
     return paths
 
 
@@ -342,12 +342,12 @@ def test_all_reduce_survives_a_temporary_impostor(
     caplog.set_level("DEBUG", "loscar.worker")
     server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
     join_url = json.loads(server.out)["join"]
-    gate = Gate(server.address)
+    gate = SwitchableProxy(server.address)
 
     def redirect(address: str) -> None:
-        gate.shut()
+        gate.disable()
         gate.target = address
-        gate.open()
+        gate.enable()
 
     try:
         forwarded_url = join_url.replace(server.address, gate.address)

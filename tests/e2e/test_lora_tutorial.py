@@ -39,8 +39,8 @@ def test_documented_steps_produce_a_model_that_generates_text(processes: Process
     assert shown is not None
     port = free_address().rpartition(":")[2]
     line = shown[1].replace("50051", f"{port} --advertise 127.0.0.1").replace("--dashboard 0.0.0.0:8080", "")
-    server = processes.line(line, cwd=tmp_path)
-    server.says("To create or revoke join URLs")
+    server = processes.shell(line, cwd=tmp_path)
+    server.wait_for_output("To create or revoke join URLs")
     join_url = re.search(r"loscar://\S+", server.out)
     assert join_url is not None
 
@@ -58,7 +58,7 @@ def test_documented_steps_produce_a_model_that_generates_text(processes: Process
         assert worker.wait(WORKER_S) == 0, worker.err
     fetch = "loscar fetch --config-from anna --output adapter"
     assert fetch in text
-    fetched = processes.line(fetch, cwd=tmp_path, LOSCAR_JOIN=join_url[0])
+    fetched = processes.shell(fetch, cwd=tmp_path, LOSCAR_JOIN=join_url[0])
     assert fetched.wait() == 0, fetched.err
     generation = processes.python("talk.py", cwd=tmp_path)
     assert generation.wait(WORKER_S) == 0, generation.err

@@ -32,7 +32,7 @@ def metrics_of_server(server: Server) -> str:
 
 
 def metrics_of_worker(worker: Process) -> str:
-    worker.says("metrics at http://")
+    worker.wait_for_output("metrics at http://")
     match = re.search(r"metrics at http://(\S+)/metrics", worker.err)
     assert match is not None
     return match[1]

@@ -96,7 +96,7 @@ def prometheus(tmp_path: Path, processes: Processes) -> Iterator[tuple[Prometheu
         for i, address in enumerate(metrics[1:])
     ]
     for worker in workers:
-        worker.says("metrics at http://")
+        worker.wait_for_output("metrics at http://")
     targets = iter((metrics[:1], metrics[1:]))
     text, count = re.subn(
         r"dns_sd_configs:\n(?: {6,}.*\n)+",

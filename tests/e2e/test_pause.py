@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from audited_workers import Crew, crew_in, free_address
+from audited_workers import AuditedWorkers, free_address, open_audited_workers
 from processes import Processes, Server, status_of, wait_until
 
 from loscar_server.checkpoint import CheckpointStore
@@ -38,16 +38,16 @@ sys.exit(main(sys.argv[1:]))
 
 
 @pytest.fixture
-def crew(tmp_path: Path) -> Iterator[Crew]:
-    with crew_in(tmp_path) as workers:
+def crew(tmp_path: Path) -> Iterator[AuditedWorkers]:
+    with open_audited_workers(tmp_path) as workers:
         yield workers
 
 
-def events(crew: Crew, kind: str) -> list[dict[str, Any]]:
-    return [e for e in read_events(crew.folder / "events.jsonl") if e["event"] == kind]
+def events(crew: AuditedWorkers, kind: str) -> list[dict[str, Any]]:
+    return [e for e in read_events(crew.directory / "events.jsonl") if e["event"] == kind]
 
 
-def wait_for_rounds(crew: Crew, server: Server, rounds: int = 3) -> None:
+def wait_for_rounds(crew: AuditedWorkers, server: Server, rounds: int = 3) -> None:
     goal = status_of(server.address).round + rounds
     crew.train_until(lambda: status_of(server.address).round >= goal, "rounds advance")
 
@@ -62,12 +62,14 @@ def pause(server: Server) -> None:
     assert "Traceback" not in server.err
 
 
-def assert_run_resumed(crew: Crew, server: Server, contributors: list[str], digests: set[int], round_: int) -> None:
+def assert_run_resumed(
+    crew: AuditedWorkers, server: Server, contributors: list[str], digests: set[int], round_: int
+) -> None:
     """Check that the run resumes in a new term with the contributions in flight, and that the audit passes."""
     crew.train_until(lambda: len(events(crew, "running")) == 2, "the run resumes")
     running = events(crew, "running")[1]
     assert (running["term"], running["position"], running["recovered"]) == (2, [1, round_], True)
-    crew.resting = set()
+    crew.paused = set()
     wait_for_rounds(crew, server)
     next_ = next(e for e in events(crew, "round") if e["term"] == 2)
     assert (next_["round"], next_["previous"] in digests) == (round_ + 1, True)
@@ -75,7 +77,7 @@ def assert_run_resumed(crew: Crew, server: Server, contributors: list[str], dige
     assert all(s.reconnects == 1 for s in crew.sessions.values())
     assert all(s.contributions["deferred"] == 0 for s in crew.sessions.values())
     server.end_run()
-    audit = crew.audited()
+    audit = crew.finish_and_audit()
     assert audit.failures == []
     assert audit.lost == audit.doubled == 0
     assert server.wait() == 0, server.err
@@ -85,14 +87,14 @@ def assert_run_resumed(crew: Crew, server: Server, contributors: list[str], dige
     "checkpoints", [pytest.param(True, marks=pytest.mark.slow), False], ids=["from its checkpoint", "from its workers"]
 )
 def test_paused_run_resumes_without_losing_contributions(
-    processes: Processes, crew: Crew, *, checkpoints: bool
+    processes: Processes, crew: AuditedWorkers, *, checkpoints: bool
 ) -> None:
-    directory = crew.folder / "checkpoints"
+    directory = crew.directory / "checkpoints"
     disk = ["--checkpoint-dir", str(directory), "--checkpoint-every", "1h", "--resume"] if checkpoints else []
-    first = processes.server(*crew.flags, *disk, "--min-workers", "3")
+    first = processes.server(*crew.server_flags, *disk, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     wait_for_rounds(crew, first)
-    contributors = [s._engine.incarnation.hex() for s in crew.hold_a_round_open()]
+    contributors = [s._engine.incarnation.hex() for s in crew.hold_round_open()]
     anchors = [s._engine.anchor for s in crew.sessions.values()]
     digests, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     pause(first)
@@ -108,28 +110,30 @@ def test_paused_run_resumes_without_losing_contributions(
         assert f"at 1:{round_}, which the workers hold" in first.err
     assert not any(s.finished for s in crew.sessions.values())
     steps = {name: s.steps for name, s in crew.sessions.items()}
-    crew.resting = {"w2"}
+    crew.paused = {"w2"}
     for _ in range(5):  # Workers keep training without a server.
         crew.step()
     assert [s.steps - steps[name] for name, s in crew.sessions.items()] == [5, 5, 0]
-    crew.resting = {"w0", "w1", "w2"}
-    second = processes.server(*crew.flags, *disk, listen=first.address)
+    crew.paused = {"w0", "w1", "w2"}
+    second = processes.server(*crew.server_flags, *disk, listen=first.address)
     assert ("resuming run" in second.err) == checkpoints
     assert_run_resumed(crew, second, contributors, digests, round_)
 
 
 @pytest.mark.slow
-def test_second_signal_does_not_wait_for_the_checkpoint(processes: Processes, crew: Crew, tmp_path: Path) -> None:
+def test_second_signal_does_not_wait_for_the_checkpoint(
+    processes: Processes, crew: AuditedWorkers, tmp_path: Path
+) -> None:
     """The server exits without a checkpoint, and its successor recovers the run from the workers."""
     gate, directory = tmp_path / "gate", tmp_path / "checkpoints"
     disk = ["--checkpoint-dir", str(directory), "--checkpoint-every", "1h"]
     address = free_address()
-    arguments = ["server", "--listen", address, "--json", *crew.flags, *disk, "--min-workers", "3"]
+    arguments = ["server", "--listen", address, "--json", *crew.server_flags, *disk, "--min-workers", "3"]
     first = processes.python("-c", GATED, *arguments, GATE=str(gate))
-    first.says("listening")
+    first.wait_for_output("listening")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), address))
     crew.train_until(lambda: status_of(address).round >= 3, "rounds advance")
-    contributors = [s._engine.incarnation.hex() for s in crew.hold_a_round_open()]
+    contributors = [s._engine.incarnation.hex() for s in crew.hold_round_open()]
     anchors = [s._engine.anchor for s in crew.sessions.values()]
     digests, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     first.signal(signal.SIGTERM)
@@ -138,36 +142,38 @@ def test_second_signal_does_not_wait_for_the_checkpoint(processes: Processes, cr
     first.signal(signal.SIGTERM)
     assert first.wait() == 130, first.err
     assert not list(directory.glob("*.safetensors"))
-    second = processes.server(*crew.flags, *disk, "--resume", listen=address)
+    second = processes.server(*crew.server_flags, *disk, "--resume", listen=address)
     assert "no checkpoint to resume from" in second.err
     assert_run_resumed(crew, second, contributors, digests, round_)
 
 
 @pytest.mark.slow
-def test_server_without_an_active_run_exits_on_the_first_signal(processes: Processes, crew: Crew) -> None:
-    waiting = processes.server(*crew.flags)
+def test_server_without_an_active_run_exits_on_the_first_signal(processes: Processes, crew: AuditedWorkers) -> None:
+    waiting = processes.server(*crew.server_flags)
     waiting.signal(signal.SIGINT)
     assert waiting.wait() == PAUSED
     assert "Ctrl+C again" not in waiting.err
     assert "paused; this server had no run" in waiting.err
-    finished = processes.server(*crew.flags, "--min-workers", "1", "--rounds", "3", "--linger", "1h")
+    finished = processes.server(*crew.server_flags, "--min-workers", "1", "--rounds", "3", "--linger", "1h")
     crew.join({"w0": finished.address})
     crew.train_until(lambda: crew.sessions["w0"].finished, "the run ends")
-    finished.says("run finished")
+    finished.wait_for_output("run finished")
     finished.signal(signal.SIGTERM)
     assert finished.wait() == 0, finished.err
 
 
 @pytest.mark.slow
-def test_ctrl_c_pauses_the_run_and_stop_ends_it(processes: Processes, crew: Crew) -> None:
-    first = processes.server(*crew.flags, "--min-workers", "1", "--token", "t")
+def test_ctrl_c_pauses_the_run_and_stop_ends_it(processes: Processes, crew: AuditedWorkers) -> None:
+    first = processes.server(*crew.server_flags, "--min-workers", "1", "--token", "t")
     crew.join({"w0": first.address}, token="t")
     crew.train_until(lambda: len(events(crew, "round")) > 2, "rounds advance")
     first.signal(signal.SIGINT)
     assert first.wait() == PAUSED
     assert "Ctrl+C again ends the run" in first.err
     assert "ending the run" not in first.err
-    second = processes.server(*crew.flags, "--min-workers", "1", "--token", "t", "--linger", "0s", listen=first.address)
+    second = processes.server(
+        *crew.server_flags, "--min-workers", "1", "--token", "t", "--linger", "0s", listen=first.address
+    )
     crew.train_until(lambda: len(events(crew, "running")) == 2, "the run resumes")
     stop = processes.loscar("stop", "--server", second.address)
     assert stop.wait() == 11, "stopping requires the token"

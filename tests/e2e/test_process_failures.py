@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-from audited_workers import Gate
+from audited_workers import SwitchableProxy
 from paths import HARNESS
 from processes import Process, Processes, Server, alive, descendants, status_of, wait_until
 from safetensors.numpy import load_file
@@ -91,7 +91,7 @@ def test_worker_retries_until_its_server_starts_or_it_times_out(
     late = free_address()
     failing = worker(processes, nowhere, "--connect-timeout", "3s")
     patient = worker(processes, late, "--connect-timeout", "1m")
-    patient.says("no server at")
+    patient.wait_for_output("no server at")
     server = processes.server(
         "--min-workers", "1", "--rounds", "3", "--local-steps", "2", "--linger", "0s", listen=late
     )
@@ -151,10 +151,10 @@ def test_run_exits_with_the_code_of_its_failed_worker(processes: Processes, tmp_
 @pytest.mark.slow
 def test_second_ctrl_c_forces_a_run_to_exit(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "1", "--duration", "10m")
-    run.says(" round ")
+    run.wait_for_output(" round ")
     children = wait_for_children(run, 2)
     run.signal(signal.SIGINT)
-    run.says("stopping the run after this round; interrupt again to stop immediately")
+    run.wait_for_output("stopping the run after this round; interrupt again to stop immediately")
     run.signal(signal.SIGINT)
     assert run.wait() == 130
     assert run.out == ""
@@ -179,7 +179,7 @@ def test_signal_during_the_final_evaluation_does_not_change_the_result(processes
     wait_until(gate.with_suffix(".reached").exists, "the evaluation has begun")
     assert not descendants(run.pid)
     run.signal(signal.SIGTERM)
-    run.says("writing the run directory; interrupt again to stop immediately")
+    run.wait_for_output("writing the run directory; interrupt again to stop immediately")
     gate.with_suffix(".open").touch()
     assert run.wait() == 0
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
@@ -190,10 +190,10 @@ def test_signal_during_the_final_evaluation_does_not_change_the_result(processes
 @pytest.mark.slow
 def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--eval-every", "5")
-    run.says(" round ")
+    run.wait_for_output(" round ")
     children = wait_for_children(run, 4)
     next(c for c in children if "worker" in c.cmdline()).kill()
-    run.says("was killed by signal 9: ")
+    run.wait_for_output("was killed by signal 9: ")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
     def last() -> dict[str, Any]:
@@ -266,7 +266,7 @@ def test_worker_rejoins_after_sleeping_past_its_lease(processes: Processes) -> N
         wait_for_rounds(server.address)
     finally:
         laptop.signal(signal.SIGCONT)
-    laptop.says("connected again")
+    laptop.wait_for_output("connected again")
     wait_until(
         lambda: {m.name: m.contributed for m in status_of(server.address).members}.get("laptop"),
         "the worker contributes",
@@ -281,14 +281,14 @@ def test_second_signal_stops_a_server_and_a_worker_immediately(processes: Proces
     slow = worker(processes, server.address, "--step-time", "10m", "--name", "slow")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="idle") as session:
         wait_until(lambda: status_of(server.address).phase == "running", "the run starts")
-        slow.says("joined run")
+        slow.wait_for_output("joined run")
         slow.signal(signal.SIGTERM)
-        slow.says("leaving after this step; once more to stop at once")
+        slow.wait_for_output("leaving after this step; once more to stop at once")
         assert slow.popen.poll() is None
         slow.signal(signal.SIGTERM)
         assert slow.wait() == 143
         server.end_run()
-        server.says("ending the run; press Ctrl+C again to pause it instead")
+        server.wait_for_output("ending the run; press Ctrl+C again to pause it instead")
         assert server.popen.poll() is None
         server.signal(signal.SIGINT)
         assert server.wait() == 143
@@ -312,7 +312,7 @@ def test_worker_waiting_for_the_run_to_start_leaves_immediately(processes: Proce
 def test_worker_interrupted_before_its_welcome_leaves_cleanly(processes: Processes) -> None:
     """The server has received the worker's hello, but the reply is still in transit on a slow link."""
     server = processes.server("--min-workers", "2")
-    gate = Gate(server.address, "rtt=2s")
+    gate = SwitchableProxy(server.address, "rtt=2s")
     try:
         waiting = worker(processes, gate.address, "--name", "alone")
         wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the hello arrives")
@@ -392,7 +392,7 @@ def test_status_watch_prints_until_the_run_ends(processes: Processes) -> None:
         as_json = processes.loscar("status", "--watch", "--json", "--server", server.address)
         plain = processes.loscar("status", "--watch", "--server", server.address)
         wait_until(lambda: as_json.out.count("\n") >= 2, "a second status is printed")
-        plain.says("round 0")
+        plain.wait_for_output("round 0")
         server.end_run()
         while not session.finished:
             session.step()

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from audited_workers import CONFIG, Crew, Gate, crew_in
+from audited_workers import CONFIG, AuditedWorkers, SwitchableProxy, open_audited_workers
 from paths import HARNESS
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
 from torch import nn
@@ -25,54 +25,54 @@ pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.fixture
-def crew(tmp_path: Path) -> Iterator[Crew]:
-    with crew_in(tmp_path) as workers:
+def crew(tmp_path: Path) -> Iterator[AuditedWorkers]:
+    with open_audited_workers(tmp_path) as workers:
         yield workers
 
 
-def events(crew: Crew, kind: str) -> list[dict[str, Any]]:
-    return [e for e in read_events(crew.folder / "events.jsonl") if e["event"] == kind]
+def events(crew: AuditedWorkers, kind: str) -> list[dict[str, Any]]:
+    return [e for e in read_events(crew.directory / "events.jsonl") if e["event"] == kind]
 
 
 def round_of(server: Server) -> int:
     return int(status_of(server.address).round)
 
 
-def wait_for_rounds(crew: Crew, server: Server, rounds: int = 3) -> None:
+def wait_for_rounds(crew: AuditedWorkers, server: Server, rounds: int = 3) -> None:
     goal = round_of(server) + rounds
     crew.train_until(lambda: round_of(server) >= goal, "rounds advance")
 
 
-def end_and_audit(crew: Crew, server: Server, *others: str) -> None:
+def end_and_audit(crew: AuditedWorkers, server: Server, *others: str) -> None:
     """End the run, and check that no contribution was lost or counted twice."""
     server.end_run()
-    audit = crew.audited(others)
+    audit = crew.finish_and_audit(others)
     assert audit.failures == []
     assert audit.lost == audit.doubled == 0
     assert server.wait() == 0
     assert "Traceback" not in server.err
 
 
-def test_server_crash_loses_no_contributions_in_flight(processes: Processes, crew: Crew) -> None:
+def test_server_crash_loses_no_contributions_in_flight(processes: Processes, crew: AuditedWorkers) -> None:
     """The server is killed after two of three workers have contributed to the open round.
 
     Its successor has no checkpoint. It recovers the workers' state and receives both contributions again.
     """
-    first = processes.server(*crew.flags, "--min-workers", "3")
+    first = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     wait_for_rounds(crew, first)
-    waiting = crew.hold_a_round_open()
+    waiting = crew.hold_round_open()
     digests = {s._engine.anchor.digest for s in crew.sessions.values()}
     round_ = crew.sessions["w0"]._engine.anchor.position.round
     assert len(digests) == 1
     first.signal(signal.SIGKILL)
     first.wait()
-    second = processes.server(*crew.flags, listen=first.address)
+    second = processes.server(*crew.server_flags, listen=first.address)
     crew.train_until(lambda: len(events(crew, "running")) == 2, "the run resumes")
     running = events(crew, "running")[1]
     assert (running["term"], running["position"], running["recovered"]) == (2, [1, round_], True)
     assert "workers hold a replica of this run; recovering it" in second.err
-    crew.resting = set()
+    crew.paused = set()
     wait_for_rounds(crew, second)
     next_ = next(e for e in events(crew, "round") if e["term"] == 2)
     assert next_["round"] == round_ + 1
@@ -85,17 +85,17 @@ def test_server_crash_loses_no_contributions_in_flight(processes: Processes, cre
 
 
 @pytest.mark.slow
-def test_stop_request_survives_a_server_crash(processes: Processes, crew: Crew) -> None:
+def test_stop_request_survives_a_server_crash(processes: Processes, crew: AuditedWorkers) -> None:
     """The server is killed right after `loscar stop` returns, while the open round is still waiting for a worker."""
-    first = processes.server(*crew.flags, "--min-workers", "3")
+    first = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     wait_for_rounds(crew, first)
-    crew.hold_a_round_open()
+    crew.hold_round_open()
     assert processes.loscar("stop", "--server", first.address).wait() == 0
     first.signal(signal.SIGKILL)
     first.wait()
-    second = processes.server(*crew.flags, listen=first.address)
-    audit = crew.audited()
+    second = processes.server(*crew.server_flags, listen=first.address)
+    audit = crew.finish_and_audit()
     assert audit.failures == []
     assert audit.lost == audit.doubled == 0
     second.signal(signal.SIGTERM)  # The server would otherwise linger.
@@ -103,13 +103,15 @@ def test_stop_request_survives_a_server_crash(processes: Processes, crew: Crew) 
 
 
 @pytest.mark.slow
-def test_a_standby_takes_over_and_the_old_server_cannot_split_the_run(processes: Processes, crew: Crew) -> None:
+def test_a_standby_takes_over_and_the_old_server_cannot_split_the_run(
+    processes: Processes, crew: AuditedWorkers
+) -> None:
     """The first server stalls and the standby takes over.
 
     The first server then wakes up. When the standby dies and the workers return, it steps down, and a third server
     resumes the run.
     """
-    flags = [*crew.flags, "--worker-timeout", "3s", "--recovery-timeout", "1s", "--start-delay", "300ms"]
+    flags = [*crew.server_flags, "--worker-timeout", "3s", "--recovery-timeout", "1s", "--start-delay", "300ms"]
     first = processes.server(*flags, "--min-workers", "3")
     standby = processes.server(*flags)
     crew.join(dict.fromkeys(("w0", "w1", "w2"), f"{first.address},{standby.address}"))
@@ -154,7 +156,7 @@ def test_restarted_workers_find_the_run_at_the_standby(processes: Processes, res
         "5s",
     ]
     first, standby = processes.server(*flags), processes.server(*flags)
-    gate = Gate(first.address)
+    gate = SwitchableProxy(first.address)
     try:
 
         def start(name: str) -> Process:
@@ -163,10 +165,10 @@ def test_restarted_workers_find_the_run_at_the_standby(processes: Processes, res
 
         workers = {name: start(name) for name in ("w0", "w1", "w2")}
         wait_until(lambda: round_of(first) >= 3, "rounds at the first server")
-        gate.shut()
+        gate.disable()
         wait_until(lambda: status_of(standby.address).phase == "running", "the standby takes over")
         left_at = round_of(first)
-        gate.open()
+        gate.enable()
         for name in restarted:
             workers[name].signal(signal.SIGKILL)
             workers[name].wait()
@@ -182,12 +184,14 @@ def test_restarted_workers_find_the_run_at_the_standby(processes: Processes, res
 
 
 @pytest.mark.slow
-def test_server_resumed_from_a_stale_checkpoint_does_not_split_the_run(processes: Processes, crew: Crew) -> None:
+def test_server_resumed_from_a_stale_checkpoint_does_not_split_the_run(
+    processes: Processes, crew: AuditedWorkers
+) -> None:
     """The run is at the standby when one worker loses its connection and reaches the restarted first server."""
-    flags = [*crew.flags, "--recovery-timeout", "1s", "--start-delay", "300ms", "--resume", "--checkpoint-dir"]
-    first = processes.server(*flags, str(crew.folder / "a"))
-    standby = processes.server(*flags, str(crew.folder / "b"))
-    gate = Gate(standby.address)
+    flags = [*crew.server_flags, "--recovery-timeout", "1s", "--start-delay", "300ms", "--resume", "--checkpoint-dir"]
+    first = processes.server(*flags, str(crew.directory / "a"))
+    standby = processes.server(*flags, str(crew.directory / "b"))
+    gate = SwitchableProxy(standby.address)
     try:
         others = f"{first.address},{standby.address}"
         crew.join({"w0": f"{first.address},{gate.address}", "w1": others, "w2": others})
@@ -196,9 +200,9 @@ def test_server_resumed_from_a_stale_checkpoint_does_not_split_the_run(processes
         first.wait()
         crew.train_until(lambda: len(events(crew, "running")) == 2, "the standby takes over")
         wait_for_rounds(crew, standby)
-        again = processes.server(*flags, str(crew.folder / "a"), listen=first.address)
-        gate.shut()
-        gate.open()
+        again = processes.server(*flags, str(crew.directory / "a"), listen=first.address)
+        gate.disable()
+        gate.enable()
         crew.train_until(lambda: "too few workers are connected" in again.err, "the worker is turned away")
         crew.train_until(lambda: len(status_of(standby.address).members) == 3, "the worker returns to the standby")
         wait_for_rounds(crew, standby)
@@ -209,20 +213,20 @@ def test_server_resumed_from_a_stale_checkpoint_does_not_split_the_run(processes
 
 
 @pytest.mark.slow
-def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Processes, crew: Crew) -> None:
+def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Processes, crew: AuditedWorkers) -> None:
     """The new worker starts an unconfirmed run. When the others return, its progress joins the recovered run."""
-    first = processes.server(*crew.flags, "--min-workers", "2")
-    gate = Gate(first.address)
+    first = processes.server(*crew.server_flags, "--min-workers", "2")
+    gate = SwitchableProxy(first.address)
     try:
         crew.join(dict.fromkeys(("w0", "w1"), gate.address))
         wait_for_rounds(crew, first)
-        gate.shut()
+        gate.disable()
         first.signal(signal.SIGKILL)
         first.wait()
-        second = processes.server(*crew.flags, "--start-delay", "300ms", listen=first.address)
+        second = processes.server(*crew.server_flags, "--start-delay", "300ms", listen=first.address)
         crew.join({"fresh": second.address})
         wait_for_rounds(crew, second)
-        gate.open()
+        gate.enable()
         crew.train_until(lambda: len(status_of(second.address).members) == 3, "all workers join")
         wait_for_rounds(crew, second)
         assert events(crew, "running")[-1]["recovered"], "the run restarted from the beginning"
@@ -232,19 +236,21 @@ def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Process
 
 
 @pytest.mark.slow
-def test_single_partitioned_worker_does_not_move_the_run_to_the_standby(processes: Processes, crew: Crew) -> None:
+def test_single_partitioned_worker_does_not_move_the_run_to_the_standby(
+    processes: Processes, crew: AuditedWorkers
+) -> None:
     """The standby waits for more workers, while the worker keeps training and returns once the partition heals."""
-    first = processes.server(*crew.flags, "--min-workers", "3")
-    standby = processes.server(*crew.flags, "--recovery-timeout", "1s")
-    gate = Gate(first.address)
+    first = processes.server(*crew.server_flags, "--min-workers", "3")
+    standby = processes.server(*crew.server_flags, "--recovery-timeout", "1s")
+    gate = SwitchableProxy(first.address)
     try:
         crew.join({"w0": first.address, "w1": first.address, "w2": f"{gate.address},{standby.address}"})
         wait_for_rounds(crew, first)
-        gate.shut()
+        gate.disable()
         crew.train_until(lambda: status_of(standby.address).phase == "recovering", "the worker reaches the standby")
         wait_for_rounds(crew, first)
         crew.train_until(lambda: "Waiting for more" in standby.err, "the standby waits")
-        gate.open()
+        gate.enable()
         crew.train_until(lambda: len(status_of(first.address).members) == 3, "the worker returns")
         wait_for_rounds(crew, first)
         assert len(events(crew, "running")) == 1
@@ -254,14 +260,16 @@ def test_single_partitioned_worker_does_not_move_the_run_to_the_standby(processe
 
 
 @pytest.mark.slow
-def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes, crew: Crew) -> None:
+def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes, crew: AuditedWorkers) -> None:
     """A stalled worker is suspended and then removed. When it continues, it rejoins and sends its progress.
 
     When it stalls again, it keeps its name until its lease expires, and then a new process takes the name.
     """
-    server = processes.server(*crew.flags, "--min-workers", "3", "--worker-timeout", "3s", "--round-timeout", "1s")
+    server = processes.server(
+        *crew.server_flags, "--min-workers", "3", "--worker-timeout", "3s", "--round-timeout", "1s"
+    )
     command = ["-m", "chaos_run.worker", "--server", server.address, "--name", "stalling", "--slot", "2"]
-    command += ["--workers", "3", "--folder", str(crew.folder), "--seed", str(CONFIG.seed), "--step-time", "0.01"]
+    command += ["--workers", "3", "--folder", str(crew.directory), "--seed", str(CONFIG.seed), "--step-time", "0.01"]
     process = processes.python(*command, PYTHONPATH=str(HARNESS))
     crew.join(dict.fromkeys(("w0", "w1"), server.address))
     wait_for_rounds(crew, server)
@@ -295,9 +303,9 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
 
 
 @pytest.mark.slow
-def test_worker_on_a_slow_link_contributes_to_every_round(processes: Processes, crew: Crew) -> None:
-    server = processes.server(*crew.flags, "--min-workers", "3")
-    gate = Gate(server.address, "rtt=400ms,rate=100kbit")
+def test_worker_on_a_slow_link_contributes_to_every_round(processes: Processes, crew: AuditedWorkers) -> None:
+    server = processes.server(*crew.server_flags, "--min-workers", "3")
+    gate = SwitchableProxy(server.address, "rtt=400ms,rate=100kbit")
     try:
         crew.join({"w0": server.address, "w1": server.address, "far": gate.address})
         wait_for_rounds(crew, server, 5)
@@ -309,9 +317,9 @@ def test_worker_on_a_slow_link_contributes_to_every_round(processes: Processes, 
 
 
 @pytest.mark.slow
-def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Crew) -> None:
+def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: AuditedWorkers) -> None:
     """The worker receives one snapshot. When it diverges again, it fails and the other workers continue."""
-    server = processes.server(*crew.flags, "--min-workers", "3")
+    server = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "bad"), server.address))
     wait_for_rounds(crew, server)
     anchor = crew.sessions["bad"]._engine.anchor
@@ -329,24 +337,24 @@ def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Crew
     crew.train_until(lambda: all(s.finished for s in crew.sessions.values()), "the run ends")
 
 
-def test_draining_worker_sends_all_its_progress(processes: Processes, crew: Crew) -> None:
-    server = processes.server(*crew.flags, "--min-workers", "3")
+def test_draining_worker_sends_all_its_progress(processes: Processes, crew: AuditedWorkers) -> None:
+    server = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "leaver"), server.address))
     wait_for_rounds(crew, server)
     leaver = crew.sessions["leaver"]
-    crew.resting = {"leaver"}
+    crew.paused = {"leaver"}
     outcome: list[bool] = []
     draining = threading.Thread(target=lambda: outcome.append(leaver.drain(DEADLINE_S)))
     draining.start()
     crew.train_until(lambda: not draining.is_alive(), "the worker drains")
     assert outcome == [True]
-    unsent = crew.books["leaver"].live() - leaver._engine.anchor.vector
+    unsent = crew.audit_logs["leaver"].live() - leaver._engine.anchor.vector
     np.testing.assert_allclose(unsent, 0, atol=1e-6)
     crew.sessions.pop("leaver").close()
-    crew.books["leaver"].close(leaver)
+    crew.audit_logs["leaver"].close(leaver)
     wait_for_rounds(crew, server)
     server.end_run()
-    audit = crew.audited(["leaver"])
+    audit = crew.finish_and_audit(["leaver"])
     assert audit.failures == ["leaver holds another state than w0"], (
         "the only difference must be that the worker left at an earlier round"
     )
@@ -375,7 +383,7 @@ def test_full_sync_round_is_checkpointed_immediately(processes: Processes, tmp_p
 def test_server_waits_until_its_workers_have_the_final_model(processes: Processes) -> None:
     """The transfer takes longer than the server's shutdown timeout, and `--linger` is zero."""
     server = processes.server("--min-workers", "1", "--rounds", "2", "--density", "0.01", "--linger", "0s")
-    gate = Gate(server.address, "down=8mbit")
+    gate = SwitchableProxy(server.address, "down=8mbit")
     try:
         with loscar.join(gate.address, nn.Linear(2_000_000, 1)) as session:
             assert session.finish(timeout_s=60)

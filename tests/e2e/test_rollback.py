@@ -46,10 +46,10 @@ def test_chosen_worker_supplies_the_initial_model_although_it_joins_last(
     fresh, trained = filled(0), filled(3)
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(loscar.join, server.address, fresh, name="fresh")
-        server.says("waiting for worker trained")
+        server.wait_for_output("waiting for worker trained")
         sessions = [loscar.join(server.address, trained, name="trained"), first.result()]
     assert values_of(fresh) == values_of(trained) == {3}
-    server.says("the initial model comes from worker trained; it replaces the different weights of fresh")
+    server.wait_for_output("the initial model comes from worker trained; it replaces the different weights of fresh")
     assert "the weights of worker fresh differed from the initial model and were replaced" in caplog.text
     assert "worker trained differed" not in caplog.text
     for session in sessions:
@@ -70,7 +70,7 @@ def test_file_supplies_the_initial_model(shards: int, processes: Processes, tmp_
     model = filled(0)
     loscar.join(address, model).close()
     assert values_of(model) == {3}
-    servers[0].says(f"the initial model comes from {file}")
+    servers[0].wait_for_output(f"the initial model comes from {file}")
 
 
 def test_invalid_sources_are_errors_that_change_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -153,7 +153,7 @@ def test_rollback_wins_over_live_and_restarted_workers(
         run.newest.unlink()
         run.server = None
     choice = {"round": [str(good_round)], "file": [good.name], "deleted checkpoints": []}[how]
-    run.restart("--resume", *choice).says(f"rolling the run back to round {good_round}")
+    run.restart("--resume", *choice).wait_for_output(f"rolling the run back to round {good_round}")
     assert len(list(run.directory.glob("abandoned/state-*"))) == (how != "deleted checkpoints")
     step_until(live, lambda: values_of(model) == {1})
     assert f"the run was restarted from round {good_round}: worker live discards its own state" in caplog.text
@@ -187,14 +187,14 @@ def test_finished_run_is_extended_only_by_a_higher_limit(
     assert processes.loscar(*worker).wait() == 0
     first = load_file(model)
 
-    run.restart("--resume", "--rounds", "2", "--seed", "7").says("To continue it, raise --rounds")
+    run.restart("--resume", "--rounds", "2", "--seed", "7").wait_for_output("To continue it, raise --rounds")
     assert run.server is not None
-    run.server.says("--seed 7 (the run has 0)")
+    run.server.wait_for_output("--seed 7 (the run has 0)")
     wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server to announce the end")
 
     server = run.restart("--resume", "--rounds", "12")
     assert processes.loscar(*worker).wait() == 0
-    server.says("--rounds changes from 3 to 12")
+    server.wait_for_output("--rounds changes from 3 to 12")
     assert status_of(run.address).round == 13
     assert not torch.equal(first["0.weight"], load_file(model)["0.weight"])
 
@@ -213,7 +213,7 @@ def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -
     assert main(["stop", "--server", run.address]) == 0
     wait_until(lambda: status_of(run.address).phase == "finished", "the run's end")
     server = run.restart("--resume", stop_signal=signal.SIGKILL)
-    server.says("so this server only serves its model")
+    server.wait_for_output("so this server only serves its model")
     # A server announces the end only after it has saved it.
     wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server's status")
 
@@ -235,7 +235,7 @@ def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported
             "0",
             *flags,
         )
-        worker.says("joined run")
+        worker.wait_for_output("joined run")
         worker.signal(signal.SIGTERM)
         assert worker.wait() == 0, worker.err
     assert torch.load(state)["optimizer"]["param_groups"][0]["lr"] == 0.001

@@ -142,7 +142,7 @@ def test_every_rpc_requires_the_token(processes: Processes) -> None:
         for method in METHODS:
             assert status_code(channel, method, right) is not grpc.StatusCode.UNAUTHENTICATED, method
     assert "Stop" in METHODS
-    server.says("ending the run")
+    server.wait_for_output("ending the run")
     assert get_status(server.address, ClientSecurity("the right one")).rejection_counts[
         "AuthenticationError"
     ] == 7 * len(METHODS)
@@ -371,7 +371,7 @@ def test_documented_openssl_recipe_gives_mutual_tls(processes: Processes, tmp_pa
     recipe = [line for line in commands if line.startswith("openssl req")]
     assert len(recipe) == 3
     for line in recipe:
-        command = processes.line(line.replace("HOST", "localhost"), tmp_path)
+        command = processes.shell(line.replace("HOST", "localhost"), tmp_path)
         assert command.wait() == 0, command.err
     ca = tmp_path / "ca.pem"
     server = processes.server(*FLAGS, *as_server(tmp_path), "--tls-client-ca", str(ca))

@@ -42,7 +42,7 @@ def test_worker_saves_a_checkpoint_on_every_shutdown_signal(processes: Processes
         for number, state in states.items()
     }
     for number, worker in workers.items():
-        worker.says("joined run")
+        worker.wait_for_output("joined run")
         worker.signal(number)
     assert {number.name: worker.wait() for number, worker in workers.items()} == dict.fromkeys(SIGNALS, 0)
     assert [number for number, state in states.items() if not state.exists()] == []
@@ -101,7 +101,7 @@ def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Pat
 @pytest.mark.parametrize("closed", ["2>&-", "<&- 2>&-"])
 def test_closed_standard_error_descriptor_is_not_reused(processes: Processes, closed: str) -> None:
     """Otherwise the log would be written to the next file or connection that the process opens."""
-    server = processes.line(f"loscar server --listen 127.0.0.1:0 {closed}")
+    server = processes.shell(f"loscar server --listen 127.0.0.1:0 {closed}")
     wait_until(lambda: "listening on" in server.out or server.popen.poll() is not None, "the server listens")
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM

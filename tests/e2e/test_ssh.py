@@ -36,13 +36,13 @@ def test_worker_joins_through_an_ssh_relay(processes: Processes, tmp_path: Path)
     (tmp_path / "sshd_config").write_text(settings)
     if os.geteuid() == 0:  # As root, sshd needs this directory, which is normally created at boot.
         Path("/run/sshd").mkdir(exist_ok=True)
-    processes.line(f"{SSHD} -D -e -f {tmp_path}/sshd_config").says("Server listening")
+    processes.shell(f"{SSHD} -D -e -f {tmp_path}/sshd_config").wait_for_output("Server listening")
     server = processes.server(
         "--min-workers", "1", "--rounds", "5", "--advertise", outside, "--checkpoint-dir", str(tmp_path)
     )
     known = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o ExitOnForwardFailure=yes"
     tunnel = f"ssh -v -N {known} -i {tmp_path}/mine -p {port} -R {outside}:{server.address} {host}"
-    processes.line(tunnel).says("remote forward success")
+    processes.shell(tunnel).wait_for_output("remote forward success")
     join_url = json.loads(server.out)["join"]
     assert outside in join_url
     assert server.address not in join_url

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
-from raw_client import NO_STATISTICS, HandWorker, RawStream, engine_of
+from raw_client import NO_BUFFERS, ManualWorker, RawStream, make_engine
 from safetensors.numpy import load_file
 
 import loscar
@@ -184,17 +184,17 @@ def test_each_shard_selects_within_its_own_range(processes: Processes) -> None:
 D, K = 60, 6
 
 
-def make_messages(worker: HandWorker, delta: np.ndarray) -> list[Contribution]:
+def make_messages(worker: ManualWorker, delta: np.ndarray) -> list[Contribution]:
     """Return the messages that a correct worker would send for the open round."""
     opened = worker.wait_open()
     worker.opened = None
     values = worker.engine.anchor.vector + delta
-    messages = worker.engine.make_contribution(opened, values, NO_STATISTICS, 1, 0)
+    messages = worker.engine.make_contribution(opened, values, NO_BUFFERS, 1, 0)
     assert messages
     return list(messages)
 
 
-def close_round(worker: HandWorker, delta: np.ndarray) -> None:
+def close_round(worker: ManualWorker, delta: np.ndarray) -> None:
     """Contribute to the open round and wait until it is committed."""
     messages = make_messages(worker, delta)
     for message in messages:
@@ -245,12 +245,12 @@ def test_invalid_contributions_are_rejected_and_have_no_effect(processes: Proces
     down = np.zeros(D, np.float32)
     down[::10] = -1.0
     with grpc.insecure_channel(server.address) as channel, RawStream(channel, deadline_s=140.0) as good:
-        honest = HandWorker(good, engine_of("good", D))
+        honest = ManualWorker(good, make_engine("good", D))
         honest.keep_alive()
         close_round(honest, down)
         for number, (corrupt, code, expected) in enumerate(CORRUPTIONS.values()):
             with RawStream(channel) as bad:
-                liar = HandWorker(bad, engine_of(f"bad{number}", D))
+                liar = ManualWorker(bad, make_engine(f"bad{number}", D))
                 liar.wait_open()
                 [first_message] = make_messages(liar, down)
                 bad.send(first_message)  # Rounds only wait for workers that have contributed.

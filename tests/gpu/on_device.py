@@ -185,7 +185,7 @@ def test_workers_choose_the_device_and_resume_on_it(processes: Processes, tmp_pa
     first.signal(signal.SIGTERM)
     assert first.wait() == 0, first.err
     first = start("first")
-    first.says("first resumes from")
+    first.wait_for_output("first resumes from")
     wait_for_rounds()
     server.end_run()
     assert [first.wait(), second.wait()] == [0, 0], first.err + second.err

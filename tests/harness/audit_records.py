@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from chaos_run.audit import Audit, Ending, Evidence, audit
+from chaos_run.audit import AuditResult, FinalRecord, RunRecords, audit
 from cluster import Cluster
 from sim_worker import SimWorker
 
@@ -15,37 +15,37 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
 @dataclass
-class Records:
+class AuditRecords:
     """Records of a run, together with the settings that the audit needs."""
 
-    evidence: Evidence
+    run_records: RunRecords
     seed: int
     start: np.ndarray
     sizes: TransferSizes
 
     @classmethod
-    def of(cls, run: Cluster) -> Records:
-        assert run.book is not None
-        sent = {_file_name(i): list(contributions) for i, contributions in run.book.taken.items()}
-        evidence = Evidence(run.log, sent, [_final_record(w) for w in run.workers])
+    def from_cluster(cls, run: Cluster) -> AuditRecords:
+        assert run.oracle is not None
+        sent = {_file_name(i): list(contributions) for i, contributions in run.oracle.contributions.items()}
+        evidence = RunRecords(run.log, sent, [_final_record(w) for w in run.workers])
         start = np.random.default_rng(run.seed * 1000).normal(size=run.layout.num_parameters).astype(np.float32)
         return cls(evidence, run.config.seed, start, run.limits.sizes)
 
-    def audited(self) -> Audit:
+    def run_audit(self) -> AuditResult:
         with pytest.MonkeyPatch.context() as patch:  # Simulated steps have magnitude 1 rather than 0.01.
             patch.setattr("chaos_run.audit.ROUNDING", Cluster.tolerance)
-            names = [f"w{i}" for i in range(len(self.evidence.endings))]
-            return audit(self.evidence, names, self.seed, self.start, self.sizes)
+            names = [f"w{i}" for i in range(len(self.run_records.final_records))]
+            return audit(self.run_records, names, self.seed, self.start, self.sizes)
 
 
 def _file_name(incarnation: bytes) -> str:
     return f"worker.{incarnation.hex()}.1.sent"
 
 
-def _final_record(worker: SimWorker) -> Ending:
+def _final_record(worker: SimWorker) -> FinalRecord:
     anchor, contribution_log = worker.engine.anchor, worker.engine.contribution_log
     values: dict[str, Any] = {"name": worker.name, "steps": worker.steps, "reconnects": 0, "digest": anchor.digest}
     values |= {"position": [anchor.position.term, anchor.position.round]}
     values |= {"lives": [(_file_name(worker.engine.incarnation), 0, contribution_log.sent)]}
     values |= {"contributions": {"sent": contribution_log.sent, "included": contribution_log.included}}
-    return Ending(values, worker.live.astype(np.float64), anchor.vector, worker.progress)
+    return FinalRecord(values, worker.live.astype(np.float64), anchor.vector, worker.progress)

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from chaos_run.audit import Audit, Evidence, audit
+from chaos_run.audit import AuditResult, RunRecords, audit
 from chaos_run.audit_log import AuditLog
 from processes import wait_until
 
@@ -35,18 +35,18 @@ def free_address() -> str:
         return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
-class Crew:
+class AuditedWorkers:
     """Workers of one run that keep audit logs. The server must be started with `server_flags`.
 
     Args:
         directory: Directory for the audit logs and the server's event log.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.sessions: dict[str, loscar.Session] = {}
-        self.books: dict[str, AuditLog] = {}
-        self.resting: set[str] = set()
+        self.audit_logs: dict[str, AuditLog] = {}
+        self.paused: set[str] = set()
         """Names of the workers that `step` currently skips."""
         self._models: dict[str, torch.nn.Module] = {}
         self._rng = np.random.default_rng(0)
@@ -56,11 +56,11 @@ class Crew:
         self.initial = torch.cat([p.detach().reshape(-1) for p in self._model.parameters()]).numpy().copy()
 
     @property
-    def flags(self) -> list[str]:
+    def server_flags(self) -> list[str]:
         """Command-line options for `loscar server`."""
         flags = ["--run-name", "crew", "--seed", str(CONFIG.seed), "--density", str(CONFIG.density)]
         flags += ["--local-steps", str(CONFIG.local_steps), "--final-round", CONFIG.final_round.value]
-        return [*flags, "--event-log", str(self.folder / "events.jsonl")]
+        return [*flags, "--event-log", str(self.directory / "events.jsonl")]
 
     def join(self, servers: dict[str, str], **options: Any) -> None:
         """Join workers concurrently and wait for all of them. `servers` maps each worker name to its addresses."""
@@ -68,7 +68,7 @@ class Crew:
         def join_one(name: str) -> loscar.Session:
             model = self._models[name] = mlp((64, 64, 10))
             model.load_state_dict(self._model.state_dict())
-            audit_log = self.books[name] = AuditLog(self.folder, name, model)
+            audit_log = self.audit_logs[name] = AuditLog(self.directory, name, model)
             return loscar.join(servers[name], model, name=name, _observer=audit_log, **options)
 
         with ThreadPoolExecutor(len(servers)) as pool:
@@ -76,15 +76,15 @@ class Crew:
 
     def step(self) -> None:
         """Take one local step on each worker that is not paused."""
-        for name in self.sessions.keys() - self.resting:
-            session, audit_log = self.sessions[name], self.books[name]
+        for name in self.sessions.keys() - self.paused:
+            session, audit_log = self.sessions[name], self.audit_logs[name]
             if session.finished:
                 continue
-            audit_log.stepping()
+            audit_log.before_step()
             with torch.no_grad():
                 for p in self._models[name].parameters():
                     p.add_(torch.from_numpy(self._rng.normal(0, 0.01, tuple(p.shape)).astype(np.float32)))
-            audit_log.stepped()
+            audit_log.after_step()
             session.step()
         time.sleep(0.002)
 
@@ -97,10 +97,10 @@ class Crew:
 
         return wait_until(step_and_check, what)
 
-    def hold_a_round_open(self) -> list[loscar.Session]:
+    def hold_round_open(self) -> list[loscar.Session]:
         """Pause training once all workers but the last have contributed to the open round, and return those workers."""
         *others, last = self.sessions
-        self.resting = {last}
+        self.paused = {last}
         mailbox = self.sessions[last]._properties.primary.mailbox
         contributors = [self.sessions[name] for name in others]
 
@@ -114,18 +114,18 @@ class Crew:
             )
 
         self.train_until(is_held_open, "all workers but one have contributed")
-        self.resting = set(self.sessions)
+        self.paused = set(self.sessions)
         return contributors
 
-    def audited(self, others: Iterable[str] = ()) -> Audit:
+    def finish_and_audit(self, others: Iterable[str] = ()) -> AuditResult:
         """Train until the run finishes, then audit it. `others` names workers that ran as separate processes."""
-        self.resting = set()
+        self.paused = set()
         self.train_until(lambda: all(s.finished for s in self.sessions.values()), "the run ends")
         for name, session in self.sessions.items():
             session.close()
-            self.books[name].close(session)
+            self.audit_logs[name].close(session)
         names = [*self.sessions, *others]
-        return audit(Evidence.read(self.folder, names), names, CONFIG.seed, self.initial)
+        return audit(RunRecords.read(self.directory, names), names, CONFIG.seed, self.initial)
 
     def close(self) -> None:
         for session in self.sessions.values():
@@ -133,16 +133,16 @@ class Crew:
 
 
 @contextmanager
-def crew_in(folder: Path) -> Iterator[Crew]:
+def open_audited_workers(directory: Path) -> Iterator[AuditedWorkers]:
     """Yield an `AuditedWorkers` and close all its sessions on exit."""
-    workers = Crew(folder)
+    workers = AuditedWorkers(directory)
     try:
         yield workers
     finally:
         workers.close()
 
 
-class Gate:
+class SwitchableProxy:
     """A proxy at a fixed address that forwards to a server while enabled and refuses connections while disabled.
 
     Args:
@@ -158,21 +158,21 @@ class Gate:
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         self._proxy: LinkProxy | None = None
-        self.open()
+        self.enable()
 
-    def open(self) -> None:
+    def enable(self) -> None:
         proxy = self._proxy = LinkProxy(*parse_address(self.target, "target"), self._link)
         host, port = parse_address(self.address, "gate")
         asyncio.run_coroutine_threadsafe(proxy.start(host, port), self._loop).result(10)
 
-    def shut(self) -> None:
+    def disable(self) -> None:
         """Stop forwarding and drop all data in flight."""
         if self._proxy is not None:
             asyncio.run_coroutine_threadsafe(self._proxy.close(), self._loop).result(10)
             self._proxy = None
 
     def close(self) -> None:
-        self.shut()
+        self.disable()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()

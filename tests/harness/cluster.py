@@ -17,8 +17,8 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from invariants import Audit
-from oracle import Book, Taken
+from invariants import InvariantChecker
+from oracle import ObservedContribution, Oracle
 from sim_worker import SimWorker, Stream, Vector
 
 from loscar._torch.flat_model import FlatModel
@@ -35,10 +35,10 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_server.event_log import effect_to_event
 
-RUN = b"r" * 16
+RUN_ID = b"r" * 16
 
 
-class Cluster(Audit):
+class Cluster(InvariantChecker):
     """Servers, workers and the streams between them."""
 
     def __init__(
@@ -46,13 +46,13 @@ class Cluster(Audit):
         workers: int,
         config: RunConfig,
         *,
-        dimension: int = 40,
-        statistics: int = 0,
+        num_parameters: int = 40,
+        buffer_size: int = 0,
         seed: int = 0,
         limits: ServerLimits | None = None,
         sizes: TransferSizes = TransferSizes(),
         identical: bool = True,
-        booked: bool = True,
+        with_oracle: bool = True,
     ) -> None:
         super().__init__()
         self.config = config
@@ -64,23 +64,23 @@ class Cluster(Audit):
             start_delay_s=0.5,
         )
         self.limits = replace(limits or default_limits, sizes=sizes)
-        self.twin = FlatModel(Vector(np.zeros(dimension, np.float32), statistics))
-        self.layout = self.twin.layout
+        self.scratch_model = FlatModel(Vector(np.zeros(num_parameters, np.float32), buffer_size))
+        self.layout = self.scratch_model.layout
         self.random = random.Random(seed)
         self.seed = seed
         shape = self.layout.num_parameters, self.layout.buffer_size, self.limits.sizes
-        self.book = Book(config.seed, *shape) if booked else None
-        self.run_id = RUN
+        self.oracle = Oracle(config.seed, *shape) if with_oracle else None
+        self.run_id = RUN_ID
         self.now = 0.0
-        self.expected: tuple[type[LoscarError], ...] = ()
-        self.retried: tuple[type[LoscarError], ...] = ()
+        self.expected_errors: tuple[type[LoscarError], ...] = ()
+        self.retried_errors: tuple[type[LoscarError], ...] = ()
         self.late_snapshots = False
         self.events: list[fx.ServerEffect] = []
         self.log: list[dict[str, Any]] = []  # The events that --event-log would write.
         self.faults = 0  # Number of broken links and crashes that a random schedule injected.
         self._peers = 0
         self.streams: dict[int, Stream] = {}
-        self.ghosts: list[Stream] = []
+        self.broken_streams: list[Stream] = []
         self.checkpoints: list[SavedState] = []
         self.zombies: list[ServerStateMachine] = []
         self._idle: dict[ServerStateMachine, float] = {}
@@ -115,13 +115,13 @@ class Cluster(Audit):
             sizes=self.limits.sizes,
         )
         steps = np.random.default_rng([self.seed, len(self.workers) + 1])
-        worker = SimWorker(model, view, engine, steps, lambda: self.now, self._take)
+        worker = SimWorker(model, view, engine, steps, lambda: self.now, self._record_contribution)
         self.workers.append(worker)
         return worker
 
-    def _take(self, contribution: Taken) -> None:
-        if self.book is not None:
-            self.book.take(contribution)
+    def _record_contribution(self, contribution: ObservedContribution) -> None:
+        if self.oracle is not None:
+            self.oracle.record(contribution)
 
     def connect(self, worker: SimWorker, server: ServerStateMachine | None = None) -> Stream:
         self._peers += 1
@@ -136,10 +136,10 @@ class Cluster(Audit):
         for worker in self.workers:
             self.connect(worker)
 
-    def say(self, message: WorkerMessage) -> None:
+    def send_anonymously(self, message: WorkerMessage) -> None:
         """Send a message to the server on a new stream whose replies are never read."""
         self._peers += 1
-        self.carry_out(self.machine, self.machine.on_message(self._peers, message, self.now))
+        self.apply_effects(self.machine, self.machine.on_message(self._peers, message, self.now))
 
     def cut(self, worker: SimWorker, *, noticed: bool = True) -> None:
         """Break the worker's stream. Unless `noticed` is set, the server may still read some messages in flight."""
@@ -152,7 +152,7 @@ class Cluster(Audit):
         else:
             for _ in range(self.random.randrange(len(stream.up) + 1)):
                 stream.up.pop()
-            self.ghosts.append(stream)
+            self.broken_streams.append(stream)
 
     def _worker_lost(self, stream: Stream) -> None:
         worker = stream.worker
@@ -163,7 +163,7 @@ class Cluster(Audit):
 
     def _server_lost(self, stream: Stream) -> None:
         if stream.server is self.server or stream.server in self.zombies:
-            self.carry_out(stream.server, stream.server.on_disconnect(stream.peer, self.now))
+            self.apply_effects(stream.server, stream.server.on_disconnect(stream.peer, self.now))
 
     def crash(self, worker: SimWorker, *, noticed: bool = True) -> SimWorker:
         """Crash the worker and return a replacement that has the same name and no state."""
@@ -178,7 +178,7 @@ class Cluster(Audit):
         for worker in self.workers:
             self.cut(worker, noticed=False)
         if not zombie:
-            self.ghosts = [g for g in self.ghosts if g.server is not self.server]
+            self.broken_streams = [g for g in self.broken_streams if g.server is not self.server]
         self.server = None
 
     def start_server(self) -> ServerStateMachine:
@@ -198,8 +198,8 @@ class Cluster(Audit):
             *_, saved = self.machine.iter_saved_state()
             assert saved is not None
             self.checkpoints = [*self.checkpoints[-2:], saved]
-            if self.book is not None:
-                self.book.saved(self.machine, saved)
+            if self.oracle is not None:
+                self.oracle.on_checkpoint(self.machine, saved)
 
     def _new_server(self) -> ServerStateMachine:
         checkpoint = None
@@ -213,10 +213,10 @@ class Cluster(Audit):
 
     # --- server effects -------------------------------------------------------------------------------------
 
-    def carry_out(self, server: ServerStateMachine, effects: list[fx.ServerEffect]) -> None:
+    def apply_effects(self, server: ServerStateMachine, effects: list[fx.ServerEffect]) -> None:
         self._idle.pop(server, None)
-        if self.book is not None:
-            self.book.read(server, effects)
+        if self.oracle is not None:
+            self.oracle.on_effects(server, effects)
         for effect in effects:
             match effect:
                 case fx.SendToPeers(peers, message):
@@ -230,7 +230,7 @@ class Cluster(Audit):
                     self.events.append(effect)
                     if (line := effect_to_event(effect)) is not None:
                         self.log.append({"term": server.term, **line})
-                    self.note(server, effect)
+                    self.on_server_effect(server, effect)
 
     def _close(self, peer: int, error: LoscarError | None, goodbye: Goodbye | None) -> None:
         stream = self.streams.get(peer)
@@ -244,10 +244,10 @@ class Cluster(Audit):
                 self._worker_lost(stream)
             return
         self._worker_lost(stream)
-        if isinstance(error, self.retried):
+        if isinstance(error, self.retried_errors):
             return
         stream.worker.error = error
-        if not isinstance(error, self.expected):
+        if not isinstance(error, self.expected_errors):
             raise error
 
     # --- moving messages ------------------------------------------------------------------------------------
@@ -263,17 +263,17 @@ class Cluster(Audit):
         if server is not self.server and server not in self.zombies:
             return
         message = stream.up.popleft()
-        self.carry_out(server, server.on_message(stream.peer, message, self.now))
+        self.apply_effects(server, server.on_message(stream.peer, message, self.now))
 
-    def transmit(self, worker: SimWorker, most: int = 1) -> None:
+    def transmit(self, worker: SimWorker, max_messages: int = 1) -> None:
         """Move messages for a worker from the server's outbox to the wire."""
         stream = worker.stream
         if stream is None or not stream.outbox:
             return
-        for _ in range(min(most, len(stream.outbox))):
+        for _ in range(min(max_messages, len(stream.outbox))):
             stream.wire.append(stream.outbox.popleft())
         if not stream.outbox and not stream.closing and (stream.server is self.server or stream.server in self.zombies):
-            self.carry_out(stream.server, stream.server.on_outbox_empty(stream.peer, self.now))
+            self.apply_effects(stream.server, stream.server.on_outbox_empty(stream.peer, self.now))
 
     def deliver_down(self, worker: SimWorker) -> None:
         """Deliver the server's oldest queued message to the worker."""
@@ -290,54 +290,54 @@ class Cluster(Audit):
         except RoundMismatchError:
             self.cut(worker)
             return
-        self.look_at(worker)
+        self.on_worker_event(worker)
         if stream.closing and not stream.down and worker.stream is stream:
             self._worker_lost(stream)
 
-    def haunt(self) -> None:
+    def advance_broken_stream(self) -> None:
         """Let a server read one leftover message from a broken stream, or notice that the stream is broken."""
-        if not self.ghosts:
+        if not self.broken_streams:
             return
-        broken_stream = self.random.choice(self.ghosts)
+        broken_stream = self.random.choice(self.broken_streams)
         if broken_stream.up and self.random.random() < 0.8 and broken_stream.server is not None:
             self._receive(broken_stream)
             return
-        self.ghosts.remove(broken_stream)
+        self.broken_streams.remove(broken_stream)
         self._server_lost(broken_stream)
 
     def train(self, worker: SimWorker) -> None:
-        if worker.out:
+        if worker.stopped:
             return
         worker.train()
         if worker.posted and not self.late_snapshots:
-            worker.hand_over()
-        self.look_at(worker)
+            worker.run_io_callbacks()
+        self.on_worker_event(worker)
 
-    def hand_over(self, worker: SimWorker) -> None:
+    def run_io_callbacks(self, worker: SimWorker) -> None:
         if worker.posted and not worker.crashed:
-            worker.hand_over()
-            self.look_at(worker)
+            worker.run_io_callbacks()
+            self.on_worker_event(worker)
 
     def tick(self, seconds: float = 0.0) -> None:
         self.now += seconds
         for server in [self.server, *self.zombies]:
             if server is not None:
-                self.carry_out(server, server.tick(self.now))
+                self.apply_effects(server, server.tick(self.now))
 
     def pass_time(self, seconds: float) -> None:
         """Advance the clock and run the server and worker timers that are due."""
         self.now += seconds
         for worker in self.workers:
-            if not worker.out:
+            if not worker.stopped:
                 worker.pass_time()
         for server in [self.server, *self.zombies]:
             if server is None or self.now < self._idle.get(server, -math.inf):
                 continue
             due = server.next_wakeup()
             if due is not None and due <= self.now:
-                self.carry_out(server, server.tick(self.now))
+                self.apply_effects(server, server.tick(self.now))
                 due = server.next_wakeup()
-            late = self.check_waiting(server) if self.watchful else math.inf
+            late = self.check_waiting(server) if self.check_continuously else math.inf
             self._idle[server] = late if due is None else min(late, due)
 
     def step(self) -> None:
@@ -353,17 +353,17 @@ class Cluster(Audit):
                 else:
                     self.deliver_down(worker)
         elif draw < 0.83:
-            self.hand_over(worker)
+            self.run_io_callbacks(worker)
         elif draw < 0.84:
-            self.haunt()
+            self.advance_broken_stream()
         elif self.random.random() < worker.speed:
             self.train(worker)
         self.pass_time(0.01)
 
-    def run(self, most: int = 300_000, until: Callable[[], bool] | None = None) -> None:
+    def run(self, max_events: int = 300_000, until: Callable[[], bool] | None = None) -> None:
         """Perform random events until `until` holds or, by default, all workers have stopped."""
-        for _ in range(most):
-            if until() if until is not None else all(w.out for w in self.workers):
+        for _ in range(max_events):
+            if until() if until is not None else all(w.stopped for w in self.workers):
                 return
             self.step()
         raise AssertionError(f"no end: {self.describe()}")
@@ -386,7 +386,7 @@ class Cluster(Audit):
 
     def describe(self) -> str:
         lines = [
-            f"{w.name} peer={w.peer} out={w.out} at {w.engine.anchor.position} plan={w.engine.plan} "
+            f"{w.name} peer={w.peer} out={w.stopped} at {w.engine.anchor.position} plan={w.engine.plan} "
             f"open={w.open is not None} waiting={len(w.updates)} posted={len(w.posted)}"
             for w in self.workers
         ]
@@ -403,7 +403,7 @@ class Cluster(Audit):
         return "\n".join(lines)
 
 
-def cluster_of(
+def make_cluster(
     n: int, *, seed: int = 0, schedule: int = 0, sizes: TransferSizes = TransferSizes(), **config: Any
 ) -> Cluster:
     """Return a connected cluster for a short run. `schedule` seeds the event order and `seed` everything else."""
@@ -414,4 +414,4 @@ def cluster_of(
     return cluster
 
 
-__all__ = ["RUN", "Cluster", "SimWorker", "Stream", "cluster_of"]
+__all__ = ["RUN_ID", "Cluster", "SimWorker", "Stream", "make_cluster"]

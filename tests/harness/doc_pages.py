@@ -35,13 +35,15 @@ def shown_commands(page: Path) -> list[str]:
     commands = []
     for language, body in fences(page):
         if language == "console":
-            commands += [line[2:] for line in joined(body).splitlines() if line.startswith("$ ")]
+            commands += [line[2:] for line in join_continued_lines(body).splitlines() if line.startswith("$ ")]
         elif language == "bash":
-            commands += [line for line in joined(body).splitlines() if re.match(r"\s*[^\s#]", line)]
-    commands += [joined(match) for match in INDENTED.findall(FENCE.sub("", page.read_text(encoding="utf-8")))]
+            commands += [line for line in join_continued_lines(body).splitlines() if re.match(r"\s*[^\s#]", line)]
+    commands += [
+        join_continued_lines(match) for match in INDENTED.findall(FENCE.sub("", page.read_text(encoding="utf-8")))
+    ]
     return [re.sub(r"\s+#.*$", "", line).strip().removesuffix("&").strip() for line in commands]
 
 
-def joined(text: str) -> str:
+def join_continued_lines(text: str) -> str:
     """Join lines that are continued with a backslash."""
     return re.sub(r" *\\\n *", " ", text)

@@ -17,7 +17,7 @@ from loscar_core.protocol.messages import Leave, LeaveReason
 
 STEP_S = 0.1
 LINK = "rtt=300ms,rate=20mbit"
-THIN_LINK = "rtt=3s,rate=100kbit"
+SLOW_LINK = "rtt=3s,rate=100kbit"
 LEARNING_RATES = {"sgd": 0.03, "adam": 3e-3}
 
 
@@ -44,7 +44,7 @@ class Imitation(Task):
         return super().make_optimizer(model)
 
 
-class Run(FleetSimulation):
+class FaultyFleet(FleetSimulation):
     """A run whose learning rate decays linearly. A worker that fails leaves, as a real process does.
 
     Args:

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 import numpy as np
-from oracle import Book, Node, is_newer
+from oracle import Node, Oracle, is_applied_after
 from sim_worker import SimWorker, Stream
 
 from loscar._torch.flat_model import FlatModel
@@ -22,7 +22,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 
 
 @dataclass
-class Watch:
+class ServerObservations:
     """Observations about one server process.
 
     Attributes:
@@ -36,7 +36,7 @@ class Watch:
     missed: dict[int, int] = field(default_factory=dict)
 
 
-class Audit:
+class InvariantChecker:
     """Base class that checks the invariants of a cluster. The subclass provides the servers and workers.
 
     Attributes:
@@ -51,21 +51,21 @@ class Audit:
     workers: list[SimWorker]
     streams: dict[int, Stream]
     events: list[fx.ServerEffect]
-    book: Book | None
+    oracle: Oracle | None
     now: float
-    twin: FlatModel
+    scratch_model: FlatModel
     tolerance = 1e-3
-    watchful = True
-    starving: int | None = None
-    left_out = 0
-    complete = False
+    check_continuously = True
+    missed_rounds_limit: int | None = None
+    max_missed_rounds = 0
+    expect_all_progress = False
 
     def __init__(self) -> None:
-        self._observations: dict[ServerStateMachine, Watch] = {}
+        self._observations: dict[ServerStateMachine, ServerObservations] = {}
         self._terms: dict[bytes, int] = {}
         self._newest_term = 0
         self._stale_commits: dict[ServerStateMachine, int] = {}
-        self.kept: list[Node] = []
+        self.durable_states: list[Node] = []
 
     @property
     def finished(self) -> bool:
@@ -74,19 +74,19 @@ class Audit:
     def check_worker(self, worker: SimWorker) -> None:
         """Check the oracle's properties (b), (c) and (e) for one worker."""
         engine = worker.engine
-        if self.book is None or not engine.initialized or worker.crashed:
+        if self.oracle is None or not engine.initialized or worker.crashed:
             return
         anchor, contribution_log = engine.anchor, engine.contribution_log
-        if ends_with_async_round(anchor.history.last(1)) or is_newer(
+        if ends_with_async_round(anchor.history.last(1)) or is_applied_after(
             anchor.inclusion.entry_for(engine.incarnation), anchor
         ):
             return  # This state is private to a straggler.
-        node = self.book.node_of(anchor)
+        node = self.oracle.node_of(anchor)
         assert node is not None, f"{worker.name} holds {anchor.position}, which nobody committed"
-        self.book.check_equal(anchor, node, worker.name)
+        self.oracle.check_equal(anchor, node, worker.name)
         assert engine.term >= self._terms.get(engine.incarnation, 0), "the worker's term decreased"
         self._terms[engine.incarnation] = engine.term
-        contributions = self.book.taken.get(engine.incarnation, [])
+        contributions = self.oracle.contributions.get(engine.incarnation, [])
         assert contribution_log.sent == len(contributions)
         assert contribution_log.included == node.count.get(engine.incarnation, 0), "included"
         assert (
@@ -96,10 +96,10 @@ class Audit:
         if worker.finished and engine.config is not None and engine.config.final_round is FinalRound.DENSE:
             assert worker.live.tobytes() == anchor.vector.tobytes(), "the final local model is not the global model"
             return
-        merged = worker.settled(self.twin)
+        merged = worker.merged_parameters(self.scratch_model)
         if merged is not None and engine.config is not None and engine.config.merge is MergeKind.DELAY_CORRECTED:
             # If a server loses the residual, the progress in it returns to the workers.
-            sums, zeros = (node.own, node.content.carried), np.zeros(merged.size)
+            sums, zeros = (node.included_sum, node.content.in_model), np.zeros(merged.size)
             included = np.stack([by_owner.get(engine.incarnation, zeros) for by_owner in sums])
             error = merged - anchor.vector.astype(np.float64) - worker.progress + included
             for plan in [ancestor.plan for ancestor in node.chain() if ancestor.plan is not None]:
@@ -111,9 +111,9 @@ class Audit:
                 f"{worker.name} at {anchor.position}: the progress is off by {worst}"
             )
 
-    def look_at(self, worker: SimWorker) -> None:
+    def on_worker_event(self, worker: SimWorker) -> None:
         """Check a worker after an event, if continuous checking is enabled."""
-        if self.watchful:
+        if self.check_continuously:
             self.check_worker(worker)
 
     def check(self) -> None:
@@ -124,39 +124,41 @@ class Audit:
             self.check_worker(worker)
 
     def check_server(self, server: ServerStateMachine) -> Node:
-        assert self.book is not None
+        assert self.oracle is not None
         assert server.replica is not None
-        node = self.book.hold(server).node
-        self.book.check_equal(server.replica, node, "the server")
+        node = self.oracle.track(server).node
+        self.oracle.check_equal(server.replica, node, "the server")
         return node
 
     def check_end(self) -> None:
         """Check a finished run: every worker has finished, crashed or reported an error, and all invariants hold."""
         self.check()
-        assert self.book is not None
+        assert self.oracle is not None
         assert self.server is not None
         assert self.finished, self.server.phase
         for worker in self.workers:
-            ended = worker.finished or worker.crashed or worker.turned or str(worker.error or "")
+            ended = worker.finished or worker.crashed or worker.malicious or str(worker.error or "")
             assert ended, f"{worker.name} has not ended"
         last = self.check_server(self.server)
         self._check_last_steps(last)
-        for node in self.kept:
+        for node in self.durable_states:
             assert node in last.chain(), f"{node.position}, which a majority held when its server died, is lost"
 
     def _check_last_steps(self, last: Node) -> None:
         """Check that no worker trained after its final contribution, since the global model overwrites such steps."""
         if last.plan is None or last.plan.kind is not RoundKind.FINAL:
             return
-        ends = [{t.incarnation for t in n.came_in} for n in last.chain() if n.plan and n.plan.kind is last.plan.kind]
+        ends = [
+            {t.incarnation for t in n.newly_included} for n in last.chain() if n.plan and n.plan.kind is last.plan.kind
+        ]
         for worker in self.workers:
-            included = last.own.get(worker.engine.incarnation)  # None if the worker joined at the very end.
-            if worker.began and not all(worker.engine.incarnation in end for end in ends):
+            included = last.included_sum.get(worker.engine.incarnation)  # None if the worker joined at the very end.
+            if worker.joined_round and not all(worker.engine.incarnation in end for end in ends):
                 continue  # The worker joined after the final rounds had begun.
             skipped = f"the final model lacks the last progress of worker {worker.name}: it has taken no steps"
             if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
                 continue  # An idle worker has no weight, and the server logged that.
-            if self.complete and worker.finished and included is not None:
+            if self.expect_all_progress and worker.finished and included is not None:
                 lost, largest = (
                     float(np.abs(values).max()) for values in (worker.progress - included, worker.progress)
                 )
@@ -172,10 +174,10 @@ class Audit:
 
     # --- waiting --------------------------------------------------------------------------------------------
 
-    def note(self, server: ServerStateMachine, effect: fx.ServerEffect) -> None:
+    def on_server_effect(self, server: ServerStateMachine, effect: fx.ServerEffect) -> None:
         """After a commit, check that the run has not split and that no connected member is starved."""
         if isinstance(effect, fx.RoundCommitted):
-            self.check_one_run(server, effect.position.term)
+            self.check_no_split_brain(server, effect.position.term)
         if not isinstance(effect, fx.RoundCommitted) or server is not self.server or server.replica is None:
             return
         missed = self._observations_of(server).missed
@@ -183,18 +185,20 @@ class Audit:
             if peer in self.streams:
                 included = server.replica.inclusion.entry_for(member.incarnation).round == effect.position.round
                 missed[peer] = 0 if included else missed.get(peer, 0) + 1
-                self.left_out = max(self.left_out, missed[peer])
-                assert self.starving is None or missed[peer] <= self.starving, f"{member.name} starves"
+                self.max_missed_rounds = max(self.max_missed_rounds, missed[peer])
+                assert self.missed_rounds_limit is None or missed[peer] <= self.missed_rounds_limit, (
+                    f"{member.name} starves"
+                )
 
-    def check_one_run(self, server: ServerStateMachine, term: int) -> None:
+    def check_no_split_brain(self, server: ServerStateMachine, term: int) -> None:
         """Check that, with two addresses, a superseded server commits at most the round that it had open."""
         if term < self._newest_term and any(w.engine._route.has_other_servers for w in self.workers):
             self._stale_commits[server] = self._stale_commits.get(server, 0) + 1
             assert self._stale_commits[server] <= 1, f"the run is split: {server.replica and server.replica.position}"
         self._newest_term = max(self._newest_term, term)
 
-    def _observations_of(self, server: ServerStateMachine) -> Watch:
-        return self._observations.setdefault(server, Watch())
+    def _observations_of(self, server: ServerStateMachine) -> ServerObservations:
+        return self._observations.setdefault(server, ServerObservations())
 
     def check_waiting(self, server: ServerStateMachine) -> float:
         """Check that the server does not wait longer than it should.

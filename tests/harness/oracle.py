@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 from chaos_run import accounting
-from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside
+from chaos_run.accounting import Accountant, AppliedAsyncUpdate, CommittedRound, Float64Array, StateContent
 
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
@@ -36,13 +36,13 @@ Key = tuple[Position, int, frozenset[tuple[bytes, InclusionEntry]]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Taken(accounting.Taken):
+class ObservedContribution(accounting.SentContribution):
     """A contribution together with its buffer values, which are NaN where the worker reported no change."""
 
-    statistics: Floats = field(default_factory=lambda: np.empty(0, np.float32))
+    buffers: Floats = field(default_factory=lambda: np.empty(0, np.float32))
 
     @classmethod
-    def of(cls, engine: WorkerStateMachine, record: ContributionRecord) -> Taken:
+    def from_record(cls, engine: WorkerStateMachine, record: ContributionRecord) -> ObservedContribution:
         """Create the contribution from a record that the worker has just made."""
         buffers = np.full(engine.layout.buffer_size, np.nan, np.float32)
         for message in record.messages:
@@ -73,18 +73,20 @@ class Node:
     digest: int
     parent: Node | None
     plan: RoundPlan | None
-    content: Content
-    statistics: Floats
+    content: StateContent
+    buffers: Floats
     table: dict[bytes, InclusionEntry]
-    lineage: TermHistory
-    came_in: dict[accounting.Taken, int]
-    own: dict[Hashable, Doubles] = field(init=False)
+    term_history: TermHistory
+    newly_included: dict[accounting.SentContribution, int]
+    included_sum: dict[Hashable, Float64Array] = field(init=False)
     count: Counter[bytes] = field(init=False)
 
     def __post_init__(self) -> None:
         content = self.content
-        self.own = {owner: content.of(owner) for owner in content.carried.keys() | content.waiting.keys()}
-        self.count = Counter(taken.incarnation for taken in self.came_in)
+        self.included_sum = {
+            owner: content.total_of(owner) for owner in content.in_model.keys() | content.in_residual.keys()
+        }
+        self.count = Counter(taken.incarnation for taken in self.newly_included)
         self.count += Counter() if self.parent is None else self.parent.count
 
     def chain(self) -> list[Node]:
@@ -98,38 +100,40 @@ class Node:
 
 
 @dataclass
-class Held:
+class TrackedServer:
     """A server's last committed state and its content, including the straggler updates applied since."""
 
     state: GlobalModelReplica
     node: Node
-    content: Content
+    content: StateContent
     table: dict[bytes, InclusionEntry]
-    came_in: set[accounting.Taken] = field(default_factory=set)
+    newly_included: set[accounting.SentContribution] = field(default_factory=set)
 
 
-class Book:
+class Oracle:
     """Tracks the states that any server process of a run has committed. `seed` is the seed of the run."""
 
-    def __init__(self, seed: int, dimension: int, statistics: int = 0, sizes: TransferSizes = TransferSizes()) -> None:
+    def __init__(
+        self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes()
+    ) -> None:
         self.nodes: dict[tuple[Position, int], Node] = {}
-        self.taken: dict[bytes, list[Taken]] = {}
+        self.contributions: dict[bytes, list[ObservedContribution]] = {}
         self.adoptions = 0
-        self._bucket_args = seed, dimension, statistics, sizes
-        self._accountant = Account(seed, dimension, sizes)
-        self._tracked: dict[int, Held] = {}
-        self._saved: dict[Key, tuple[Content, set[accounting.Taken]]] = {}
+        self._bucket_args = seed, num_parameters, buffer_size, sizes
+        self._accountant = Accountant(seed, num_parameters, sizes)
+        self._tracked: dict[int, TrackedServer] = {}
+        self._saved: dict[Key, tuple[StateContent, set[accounting.SentContribution]]] = {}
 
-    def take(self, taken: Taken) -> None:
-        self.taken.setdefault(taken.incarnation, []).append(taken)
-        self._accountant.take(taken)
+    def record(self, taken: ObservedContribution) -> None:
+        self.contributions.setdefault(taken.incarnation, []).append(taken)
+        self._accountant.record(taken)
 
     def node_of(self, state: GlobalModelReplica) -> Node | None:
         return self.nodes.get((state.position, state.digest))
 
     # --- servers --------------------------------------------------------------------------------------------
 
-    def hold(self, machine: ServerStateMachine) -> Held:
+    def track(self, machine: ServerStateMachine) -> TrackedServer:
         """Return the tracked state of a server. A new replica must be an initial or previously committed state."""
         state = machine.replica
         assert state is not None
@@ -138,76 +142,76 @@ class Book:
             tracked = self._tracked[id(machine)] = self._adopted(machine, state)
         return tracked
 
-    def _adopted(self, machine: ServerStateMachine, state: GlobalModelReplica) -> Held:
+    def _adopted(self, machine: ServerStateMachine, state: GlobalModelReplica) -> TrackedServer:
         node, table = self.node_of(state), state.inclusion.entries()
         if node is None:
             assert state.position.round == 0, f"a server took over {state.position}, which nobody committed"
             content = self._accountant.initial(state.vector)
             node = self._add_node(state, None, None, content)
-            return Held(state, node, content, table)
+            return TrackedServer(state, node, content, table)
         self.adoptions += 1
         assert machine.aggregator is not None
-        content, newly_included = self._saved.get(_key(state), (node.content, set[accounting.Taken]()))
+        content, newly_included = self._saved.get(_key(state), (node.content, set[accounting.SentContribution]()))
         if machine.aggregator.residual_lost_round >= state.position.round:
             content, newly_included = node.content, set()
         content = content.copy()
         for ancestor in node.chain():
-            content.inside |= ancestor.came_in
-        content.inside |= dict.fromkeys(newly_included, -1)
+            content.included |= ancestor.newly_included
+        content.included |= dict.fromkeys(newly_included, -1)
         if machine.aggregator.residual_lost_round >= state.position.round:
-            self._accountant.lose_remainder(content)
-        return Held(state, node, content, table, newly_included.copy())
+            self._accountant.drop_residual(content)
+        return TrackedServer(state, node, content, table, newly_included.copy())
 
-    def saved(self, machine: ServerStateMachine, state: SavedState) -> None:
+    def on_checkpoint(self, machine: ServerStateMachine, state: SavedState) -> None:
         """Record that a server saved a checkpoint, which includes its residual."""
-        tracked = self.hold(machine)
-        self._saved[_key(state.replica)] = _copy_without_included(tracked.content), tracked.came_in.copy()
+        tracked = self.track(machine)
+        self._saved[_key(state.replica)] = _copy_without_included(tracked.content), tracked.newly_included.copy()
 
     def _add_node(
-        self, state: GlobalModelReplica, plan: RoundPlan | None, parent: Held | None, content: Content
+        self, state: GlobalModelReplica, plan: RoundPlan | None, parent: TrackedServer | None, content: StateContent
     ) -> Node:
         key, table = (state.position, state.digest), {} if parent is None else parent.table.copy()
         assert key not in self.nodes, f"{state.position} was committed twice"
         before = None if parent is None else parent.node
-        newly_included = {} if parent is None else {taken: content.inside[taken] for taken in parent.came_in}
+        newly_included = {} if parent is None else {taken: content.included[taken] for taken in parent.newly_included}
         content_copy, buffers = _copy_without_included(content), state.buffers.copy()
         node = self.nodes[key] = Node(
             *key, before, plan, content_copy, buffers, table, state.term_history, newly_included
         )
         return node
 
-    def read(self, machine: ServerStateMachine, effects: Sequence[fx.ServerEffect]) -> None:
+    def on_effects(self, machine: ServerStateMachine, effects: Sequence[fx.ServerEffect]) -> None:
         """Process the effects of one server event, which may commit at most one round."""
         if machine.replica is None:
             return
         for effect in effects:
             match effect:
                 case fx.AsyncUpdateApplied(position, plan, weights, incarnation, base):
-                    tracked = self.hold(machine)
-                    update = FromAside(incarnation, plan, machine.term, weights, base)
-                    tracked.came_in.add(self._accountant.take_in(tracked.content, update))
+                    tracked = self.track(machine)
+                    update = AppliedAsyncUpdate(incarnation, plan, machine.term, weights, base)
+                    tracked.newly_included.add(self._accountant.apply_async_update(tracked.content, update))
                     num_buckets = len(plan.buckets(*self._bucket_args))
                     tracked.table[incarnation] = InclusionEntry(position.round, (1 << num_buckets) - 1, plan.round)
                 case fx.RoundCommitted():
-                    self._committed(machine, self.hold(machine), effect)
-        tracked = self.hold(machine)
+                    self._committed(machine, self.track(machine), effect)
+        tracked = self.track(machine)
         if machine.residual is not None:
-            assert machine.residual.tobytes() == tracked.content.remainder.tobytes(), f"e after {tracked.node.position}"
+            assert machine.residual.tobytes() == tracked.content.residual.tobytes(), f"e after {tracked.node.position}"
 
-    def _committed(self, machine: ServerStateMachine, tracked: Held, r: fx.RoundCommitted) -> None:
+    def _committed(self, machine: ServerStateMachine, tracked: TrackedServer, r: fx.RoundCommitted) -> None:
         state, content, parent = tracked.state, tracked.content, tracked.node
         assert state.position == r.position
         assert r.position.round == parent.position.round + 1
         assert r.position.term >= parent.position.term
         contributors = tuple(tuple(r.roster[slot] or b"" for slot in decode_bitmap(bitmap)) for bitmap in r.bitmaps)
-        self._accountant.close(content, Closed(r.plan, machine.term, r.weights, contributors))
+        self._accountant.commit_round(content, CommittedRound(r.plan, machine.term, r.weights, contributors))
         assert state.vector.tobytes() == content.vector.tobytes(), f"c of {r.position}"
         for bucket, members, weights in zip(r.plan.buckets(*self._bucket_args), contributors, r.weights, strict=True):
             if bucket.is_buffer:
                 span = slice(bucket.start, bucket.stop)
                 taken = [self._accountant.find(incarnation, r.plan, machine.term)[-1] for incarnation in members]
-                known = parent.statistics[span]
-                reported = [item.statistics[span] for item in taken if isinstance(item, Taken)]
+                known = parent.buffers[span]
+                reported = [item.buffers[span] for item in taken if isinstance(item, ObservedContribution)]
                 values = [np.where(np.isnan(item), known, item) for item in reported]
                 mean = (
                     np.average(values, axis=0, weights=weights.buffer_weights) if any(weights.buffer_weights) else known
@@ -216,29 +220,29 @@ class Book:
         for incarnation in {incarnation for members in contributors for incarnation in members}:
             mask = sum(1 << index for index, members in enumerate(contributors) if incarnation in members)
             tracked.table[incarnation] = InclusionEntry(r.position.round, mask)
-            tracked.came_in.add(self._accountant.find(incarnation, r.plan, machine.term)[-1])
-        tracked.node, tracked.came_in = self._add_node(state, r.plan, tracked, content), set()
+            tracked.newly_included.add(self._accountant.find(incarnation, r.plan, machine.term)[-1])
+        tracked.node, tracked.newly_included = self._add_node(state, r.plan, tracked, content), set()
 
     # --- checks ---------------------------------------------------------------------------------------------
 
     def check_equal(self, state: GlobalModelReplica, node: Node, holder: str) -> None:
         """Check property (c): the replica is bitwise equal to the state that it claims to hold."""
         assert state.vector.tobytes() == node.content.vector.tobytes(), f"{holder}: the vector at {state.position}"
-        assert state.buffers.tobytes() == node.statistics.tobytes(), f"{holder}: the buffers at {state.position}"
+        assert state.buffers.tobytes() == node.buffers.tobytes(), f"{holder}: the buffers at {state.position}"
         # A straggler learns at once of updates applied after the round. Other workers learn with the next commit.
-        newer = {i: entry for i, entry in state.inclusion.entries().items() if is_newer(entry, state)}
+        newer = {i: entry for i, entry in state.inclusion.entries().items() if is_applied_after(entry, state)}
         assert state.inclusion.entries() == node.table | newer, f"{holder}: the inclusion table at {state.position}"
-        assert state.term_history == node.lineage, f"{holder}: the term history at {state.position}"
+        assert state.term_history == node.term_history, f"{holder}: the term history at {state.position}"
 
 
-def is_newer(entry: InclusionEntry, state: GlobalModelReplica) -> bool:
+def is_applied_after(entry: InclusionEntry, state: GlobalModelReplica) -> bool:
     """Return whether `entry` is a straggler update that was applied after the last round of `state`."""
     return entry.async_round > 0 and entry.round == state.position.round
 
 
-def _copy_without_included(content: Content) -> Content:
+def _copy_without_included(content: StateContent) -> StateContent:
     """Copy `content` without `included`, so that the cost does not grow with the length of the run."""
-    return replace(content, inside={}).copy()
+    return replace(content, included={}).copy()
 
 
 def _key(state: GlobalModelReplica) -> Key:

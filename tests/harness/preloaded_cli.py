@@ -32,7 +32,7 @@ MODULES = (
 )
 
 
-class Command:
+class ForkedCommand:
     """A forked `loscar` command with the subset of the `subprocess.Popen` interface that tests need."""
 
     _socket: Path | None = None
@@ -40,15 +40,17 @@ class Command:
     """The fork server. It exits when its standard input closes, which happens when this process exits."""
 
     def __init__(self, arguments: Sequence[str], out: Path, err: Path, cwd: Path | None, env: dict[str, str]) -> None:
-        if Command._fork_server is None:
-            Command._socket = Path(tempfile.mkdtemp(prefix="loscar-warm-")) / "socket"
-            command = [sys.executable, __file__, str(Command._socket)]
+        if ForkedCommand._fork_server is None:
+            ForkedCommand._socket = Path(tempfile.mkdtemp(prefix="loscar-warm-")) / "socket"
+            command = [sys.executable, __file__, str(ForkedCommand._socket)]
             quiet = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE"}  # Both are read at import time.
-            Command._fork_server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=quiet)
-            assert Command._fork_server.stdout is not None
-            assert Command._fork_server.stdout.readline() == b"ready\n"
+            ForkedCommand._fork_server = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=quiet
+            )
+            assert ForkedCommand._fork_server.stdout is not None
+            assert ForkedCommand._fork_server.stdout.readline() == b"ready\n"
         self._connection = socket.socket(socket.AF_UNIX)
-        self._connection.connect(str(Command._socket))
+        self._connection.connect(str(ForkedCommand._socket))
         self._replies = self._connection.makefile("r")
         directory = str(cwd or Path.cwd())
         request = {"arguments": arguments, "out": str(out), "err": str(err), "cwd": directory, "environment": env}

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import grpc
 import psutil
-from preloaded_cli import Command
+from preloaded_cli import ForkedCommand
 
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -53,7 +53,7 @@ def alive(process: psutil.Process) -> bool:
         return False
 
 
-def kill_tree(popen: subprocess.Popen[Any] | Command) -> None:
+def kill_tree(popen: subprocess.Popen[Any] | ForkedCommand) -> None:
     """Kill a process and its descendants. Skip a process that has exited, because its pid may have been reused."""
     if popen.poll() is None:
         children = descendants(popen.pid)
@@ -70,11 +70,11 @@ class Process:
     def __init__(self, arguments: Sequence[str], log: Path, cwd: Path | None, environment: dict[str, str]) -> None:
         self._out, self._err = log.with_suffix(".out"), log.with_suffix(".err")
         self.arguments = list(arguments)
-        self.popen: subprocess.Popen[bytes] | Command
+        self.popen: subprocess.Popen[bytes] | ForkedCommand
         if arguments[1:3] == ["-m", "loscar_cli"]:
             self._out.touch()
             self._err.touch()
-            self.popen = Command(arguments[3:], self._out, self._err, cwd, environment)
+            self.popen = ForkedCommand(arguments[3:], self._out, self._err, cwd, environment)
             return
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self.popen = subprocess.Popen(
@@ -111,7 +111,7 @@ class Process:
     def signal(self, number: signal.Signals) -> None:
         self.popen.send_signal(number)
 
-    def says(self, text: str, deadline_s: float = DEADLINE_S) -> None:
+    def wait_for_output(self, text: str, deadline_s: float = DEADLINE_S) -> None:
         """Wait until `text` appears in the standard output or standard error of the process."""
 
         def has_text() -> bool:
@@ -140,7 +140,7 @@ class Server(Process):
     def end_run(self) -> None:
         """Send Ctrl+C twice, which ends the run for all workers and then stops the server."""
         self.signal(signal.SIGINT)
-        self.says("Ctrl+C again ends the run")
+        self.wait_for_output("Ctrl+C again ends the run")
         self.signal(signal.SIGINT)
 
 
@@ -162,7 +162,7 @@ class Processes:
         """Start `loscar` with the given arguments."""
         return self._start(Process, [sys.executable, "-m", "loscar_cli", *arguments], cwd, environment)
 
-    def line(self, text: str, cwd: Path | None = None, **environment: str) -> Process:
+    def shell(self, text: str, cwd: Path | None = None, **environment: str) -> Process:
         """Run a shell command line, with this environment's `loscar` and `python` first on the path."""
         path = f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"
         use_exec = re.match(r"loscar |python ", text)  # Replace the shell, so that signals reach the command.

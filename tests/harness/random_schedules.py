@@ -30,7 +30,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 @dataclass
-class Chaos:
+class RandomSchedule:
     """Specification of a random schedule. Probabilities are per event, and each run draws one value from a tuple.
 
     Attributes:
@@ -39,25 +39,25 @@ class Chaos:
         cut: Probability that a stream breaks, at most `cuts` times.
         kill: Probability that the server dies, at most `kills` times.
         crash: Probability that a worker crashes and is replaced, at most `crashes` times.
-        barely: Kill the server only when a minority of the workers has received the last commit.
+        kill_after_minority_commit: Kill the server only when a minority of the workers has received the last commit.
         zombies: A killed server may only be partitioned. It keeps running, and workers may reconnect to it.
         standby: Add a standby server at a second address. Workers alternate between the addresses until they find
             the run, and a killed server stays down for a while, so the run moves between the two.
         restarts: Probability that a majority of the workers crash and restart at once.
-        garbled: Probability that a commit's digest is corrupted, which makes the worker request a snapshot.
+        corrupt_commit: Probability that a commit's digest is corrupted, which makes the worker request a snapshot.
         saves: Probability that the server writes a checkpoint. Its successor loads the newest readable one.
         replays: Probability that a worker resends an earlier contribution.
         jumps: Probability that the clock jumps ahead, sometimes past all leases. Enables heartbeats.
         deadlines: Use a short round timeout.
         slow: Make some workers train or receive much more slowly than others.
-        thin: Probability that the speed of a link changes.
+        link_change: Probability that the speed of a link changes.
         backlog: Value of `max_backlog_rounds`.
         joiners: Number of additional workers that join during the run.
         stops: Request an early stop at some point, and again after a server crash.
-        traitors: Number of additional workers that turn malicious at some point (see `_Schedule._misbehave`).
-        asks: Run without a round limit until one worker requests the end.
+        attackers: Number of additional workers that turn malicious at some point (see `_Schedule._misbehave`).
+        worker_requests_stop: Run without a round limit until one worker requests the end.
         unready: Make one worker never report that it is ready.
-        paces: Possible local steps (N) and overlap steps (Q). None lets the server choose.
+        step_choices: Possible local steps (N) and overlap steps (Q). None lets the server choose.
         late_snapshots: Delay the handoff of a snapshot to the I/O thread.
         sizes: Bucket and message sizes of the run.
     """
@@ -70,27 +70,27 @@ class Chaos:
     cuts: int = 12
     kills: int = 4
     crashes: int = 3
-    barely: bool = False
+    kill_after_minority_commit: bool = False
     zombies: bool = False
     standby: bool = False
     restarts: float = 0.0
-    garbled: float = 0.0
+    corrupt_commit: float = 0.0
     saves: float = 0.0
     replays: float = 0.0
     jumps: float = 0.0
     deadlines: bool = False
     slow: bool = False
-    thin: float = 0.0
+    link_change: float = 0.0
     backlog: int = 8
     joiners: int = 0
     stops: bool = False
-    traitors: int = 0
-    asks: bool = False
+    attackers: int = 0
+    worker_requests_stop: bool = False
     unready: bool = False
-    paces: tuple[tuple[int | None, ...], tuple[int | None, ...]] = ((0, 1, 3, None, None), (None, None, 1, 4))
+    step_choices: tuple[tuple[int | None, ...], tuple[int | None, ...]] = ((0, 1, 3, None, None), (None, None, 1, 4))
     late_snapshots: bool = True
-    statistics: tuple[int, ...] = (0, 3)
-    dimension: int = 40
+    buffer_sizes: tuple[int, ...] = (0, 3)
+    num_parameters: int = 40
     density: tuple[float | None, ...] = (0.2, 0.5, 1.0, None, None)
     selections: tuple[SelectionKind, ...] = (
         SelectionKind.SWEEP,
@@ -104,7 +104,7 @@ class Chaos:
     sizes: TransferSizes = TransferSizes()
     events: int = 60_000
 
-    def run(self, seed: int, *, watchful: bool = True) -> Cluster:
+    def run(self, seed: int, *, check_continuously: bool = True) -> Cluster:
         """Run one schedule to its end and return the cluster.
 
         Args:
@@ -116,24 +116,24 @@ class Chaos:
             LoscarError: If a worker was rejected unexpectedly.
         """
         schedule = _Schedule(self, seed)
-        schedule.cluster.watchful = watchful
+        schedule.cluster.check_continuously = check_continuously
         return schedule.run()
 
 
 class _Schedule:
-    def __init__(self, chaos: Chaos, seed: int) -> None:
+    def __init__(self, chaos: RandomSchedule, seed: int) -> None:
         self.chaos = chaos
         self.random = random.Random(f"schedule {seed}")
         pick = self.random.choice
         n = pick(chaos.workers)
         config = RunConfig(
             seed=seed,
-            rounds=None if chaos.asks else chaos.rounds,
+            rounds=None if chaos.worker_requests_stop else chaos.rounds,
             density=pick(chaos.density),
             selection=pick(chaos.selections),
             wire_dtype=chaos.wire_dtype,
-            local_steps=pick(chaos.paces[0]),
-            overlap_steps=pick(chaos.paces[1]),
+            local_steps=pick(chaos.step_choices[0]),
+            overlap_steps=pick(chaos.step_choices[1]),
             final_round=chaos.final,
         )
         limits = ServerLimits(
@@ -150,18 +150,18 @@ class _Schedule:
         self.cluster = Cluster(
             n,
             config,
-            dimension=chaos.dimension,
-            statistics=pick(chaos.statistics),
+            num_parameters=chaos.num_parameters,
+            buffer_size=pick(chaos.buffer_sizes),
             seed=seed,
             limits=limits,
             sizes=chaos.sizes,
         )
         self.cluster.late_snapshots = chaos.late_snapshots
         # A worker that misses the final round loses progress. That can happen with a round timeout or a stale server.
-        self.cluster.complete = limits.round_timeout_s >= 1e6 and not chaos.zombies
-        self.cluster.retried = (RoundMismatchError, RejectedError)  # These errors make a worker reconnect.
-        self.traitors = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.traitors)]
-        if self.traitors:
+        self.cluster.expect_all_progress = limits.round_timeout_s >= 1e6 and not chaos.zombies
+        self.cluster.retried_errors = (RoundMismatchError, RejectedError)  # These errors make a worker reconnect.
+        self.attackers = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.attackers)]
+        if self.attackers:
             for worker in self.cluster.workers:
                 worker.engine._membership.requested_slot = None  # A malicious worker might occupy the slot.
         if chaos.slow:
@@ -186,11 +186,11 @@ class _Schedule:
 
     def run(self) -> Cluster:
         cluster, chaos = self.cluster, self.chaos
-        cluster.expected = (SupersededError,) if chaos.crash else ()
+        cluster.expected_errors = (SupersededError,) if chaos.crash else ()
         for worker in cluster.workers:
             self._reconnect(worker)
         for _ in range(chaos.events):
-            if all(w.out for w in cluster.workers):
+            if all(w.stopped for w in cluster.workers):
                 break
             self._inject_faults()
             cluster.step()
@@ -198,8 +198,8 @@ class _Schedule:
             raise AssertionError(f"no end\n{cluster.describe()}")
         cluster.check_end()
         cluster.faults = self.cuts + self.kills + self.crashes
-        if chaos.traitors:
-            worst = max(float(np.abs(w.live).max()) for w in cluster.workers if not w.turned)
+        if chaos.attackers:
+            worst = max(float(np.abs(w.live).max()) for w in cluster.workers if not w.malicious)
             assert worst < 1e4, f"a model was corrupted: {worst}"
         return cluster
 
@@ -209,13 +209,13 @@ class _Schedule:
         cluster, chaos, chance = self.cluster, self.chaos, self.random.random
         if chance() < chaos.cut and self.cuts < chaos.cuts:
             worker = self.random.choice(cluster.workers)
-            if not worker.out and self._may_disconnect(worker):
+            if not worker.stopped and self._may_disconnect(worker):
                 cluster.cut(worker, noticed=chance() < 0.5)
                 self.cuts += 1
         for worker in cluster.workers:
             if (
                 worker.stream is None
-                and not worker.out
+                and not worker.stopped
                 and chance() < 0.02
                 and self.absent_until.get(worker, 0) <= cluster.now
             ):
@@ -226,7 +226,7 @@ class _Schedule:
             self._reconnect(joiner)
         if chance() < chaos.crash and self.crashes < chaos.crashes and cluster.machine.phase is ServerPhase.RUNNING:
             worker = self.random.choice(cluster.workers)
-            if not worker.out and self._may_disconnect(worker, forever=True):
+            if not worker.stopped and self._may_disconnect(worker, forever=True):
                 self.crashes += 1
                 self._reconnect(cluster.crash(worker, noticed=chance() < 0.5))
         if chaos.restarts and chance() < chaos.restarts and cluster.machine.phase is ServerPhase.RUNNING:
@@ -240,19 +240,19 @@ class _Schedule:
             self.stopping = False
         if chaos.stops and not self.stopping and self._round() > chaos.rounds // 3 and chance() < 0.005:
             self.stopping = True
-            cluster.carry_out(cluster.machine, cluster.machine.request_stop("enough", cluster.now))
-        if chaos.asks and (self.stop_requester is None or self.stop_requester.crashed):
+            cluster.apply_effects(cluster.machine, cluster.machine.request_stop("enough", cluster.now))
+        if chaos.worker_requests_stop and (self.stop_requester is None or self.stop_requester.crashed):
             self._request_stop()
         if chaos.standby:
             self._failover()
         self._leave_idle_servers()
-        for attacker in self.traitors:
+        for attacker in self.attackers:
             self._misbehave(attacker)
-        if chaos.thin and chance() < chaos.thin:
+        if chaos.link_change and chance() < chaos.link_change:
             self.random.choice(cluster.workers).link = self.random.choice([1.0, 0.2, 0.05])
         if chance() < chaos.replays:
             self._replay(self.random.choice(cluster.workers))
-        if chaos.garbled and chance() < chaos.garbled:
+        if chaos.corrupt_commit and chance() < chaos.corrupt_commit:
             self._corrupt_commit(self.random.choice(cluster.workers))
         if chaos.jumps:
             self._heartbeat_and_jump_clock()
@@ -262,7 +262,7 @@ class _Schedule:
     def _restart_majority(self) -> None:
         """Restart a majority of the workers. The server survives, so no committed progress is lost."""
         cluster = self.cluster
-        live = [w for w in cluster.workers if not w.out]
+        live = [w for w in cluster.workers if not w.stopped]
         if len(live) > 1 and self.crashes < self.chaos.crashes and self._round() > 0:
             self.crashes += 1
             for worker in self.random.sample(live, self.random.randint(len(live) // 2 + 1, len(live))):
@@ -326,7 +326,7 @@ class _Schedule:
         cluster = self.cluster
         for worker in cluster.workers:
             stream = worker.stream
-            if stream is None or worker.engine.plan is not None or worker.out:
+            if stream is None or worker.engine.plan is not None or worker.stopped:
                 self.leave_at.pop(worker, None)
                 continue
             if not self.chaos.standby and stream.server is cluster.server:
@@ -342,7 +342,7 @@ class _Schedule:
         """Make the worker resend a contribution that it has already sent to this server."""
         engine, stream = worker.engine, worker.stream
         records = [r for r in engine.contribution_log.all_records() if r.messages[0].term == engine.term]
-        if stream is None or not records or worker.followed is not stream.server:
+        if stream is None or not records or worker.last_server is not stream.server:
             return
         record = self.random.choice(records)
         if record.decided or engine.plan == record.plan:
@@ -355,8 +355,8 @@ class _Schedule:
         snapshots. It also sends hellos with the names and incarnations of other workers, which every member knows.
         """
         cluster, stream = self.cluster, attacker.stream
-        if not attacker.turned:
-            attacker.turned = self.random.random() < 0.001
+        if not attacker.malicious:
+            attacker.malicious = self.random.random() < 0.001
             return
         if stream is None:
             return
@@ -365,13 +365,13 @@ class _Schedule:
         stream.up.clear()
         stream.up.extend(kept)
         if self.random.random() < 0.02:
-            victim = self.random.choice([w for w in cluster.workers if not w.turned])
+            victim = self.random.choice([w for w in cluster.workers if not w.malicious])
             claimed = self.random.choice([victim.engine.incarnation, self.random.randbytes(16)])
             secret = self.random.choice([b"", attacker.engine.secret])
             size = cluster.layout.num_parameters, cluster.layout.buffer_size
             vectors = (np.zeros(n, np.float32) for n in size)
             impostor = WorkerStateMachine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
-            cluster.say(impostor.make_hello())
+            cluster.send_anonymously(impostor.make_hello())
         # It may delay the first round, the round after its last contribution, and the final round.
         member = cluster.machine.members.by_peer.get(stream.peer)
         assert member is None or member.stats.rounds_missed <= 3, f"rounds wait for {attacker.name} again and again"
@@ -407,7 +407,7 @@ class _Schedule:
     def _request_stop(self) -> None:
         """Make a worker request the end of the run, even if it is disconnected."""
         worker = self.random.choice(self.cluster.workers)
-        if worker.engine.anchor.position.round > self.chaos.rounds // 3 and not worker.out:
+        if worker.engine.anchor.position.round > self.chaos.rounds // 3 and not worker.stopped:
             self.stop_requester = worker
             worker.send(worker.engine.request_stop("enough"))
 
@@ -421,7 +421,7 @@ class _Schedule:
         The order decides which state the new server recovers. Sometimes the most advanced worker comes last, and
         sometimes the least advanced comes first.
         """
-        holders = [w for w in self.cluster.workers if not w.out]
+        holders = [w for w in self.cluster.workers if not w.stopped]
         holders.sort(key=lambda w: w.engine.anchor.position.round)
         draw = self.random.random()
         now = self.cluster.now
@@ -443,11 +443,11 @@ class _Schedule:
                 cluster.connect(worker, server)
             return
         for zombie in cluster.zombies:
-            if worker.followed is cluster.machine and self.random.random() < 0.3:
-                expected, cluster.expected = cluster.expected, (RoundMismatchError,)
+            if worker.last_server is cluster.machine and self.random.random() < 0.3:
+                expected, cluster.expected_errors = cluster.expected_errors, (RoundMismatchError,)
                 cluster.connect(worker, zombie)
                 cluster.deliver_up(worker)
-                cluster.expected = expected
+                cluster.expected_errors = expected
                 if worker.stream is not None:
                     return  # The stale server accepted the worker.
                 worker.error = None
@@ -461,7 +461,7 @@ class _Schedule:
         Only a minority of the workers, and of the last round's members, may be absent at a time.
         """
         cluster = self.cluster
-        live = [w for w in cluster.workers if not w.out]
+        live = [w for w in cluster.workers if not w.stopped]
         present = [w for w in cluster.active() if w in live and w is not worker]
         if self.chaos.kill == 0:
             return not forever or len(present) > 0
@@ -474,34 +474,38 @@ class _Schedule:
 
     def _replica_holders(self) -> list[SimWorker]:
         """Return the running, initialized workers that do not hold a straggler's private state."""
-        return [w for w in self.cluster.workers if not w.out and w.engine.initialized and not aside(w)]
+        return [
+            w for w in self.cluster.workers if not w.stopped and w.engine.initialized and not has_straggler_state(w)
+        ]
 
     def _record_durable_state(self) -> None:
         """Record the latest state as durable if a majority holds it and the other workers cannot form a majority."""
         cluster = self.cluster
         holders = self._replica_holders()
-        if not holders or cluster.book is None:
+        if not holders or cluster.oracle is None:
             return
         top = max((w.engine.anchor for w in holders), key=lambda a: (a.position.round, a.position.term))
         others = [
             w for w in holders if (w.engine.anchor.position, w.engine.anchor.digest) != (top.position, top.digest)
         ]
         needed = min((w.engine.anchor.members // 2 + 1 for w in others), default=len(holders))
-        node = cluster.book.node_of(top)
+        node = cluster.oracle.node_of(top)
         if node is not None and node.parent is not None and 2 * len(others) < len(holders) and len(others) < needed:
-            cluster.kept.append(node)
+            cluster.durable_states.append(node)
 
     def _can_recover(self) -> bool:
         cluster = self.cluster
-        rounds_held = [w.engine.anchor.position.round for w in cluster.workers if not w.out and not aside(w)]
-        if self.chaos.barely and not 0 < 2 * rounds_held.count(self._round()) < len(rounds_held):
+        rounds_held = [
+            w.engine.anchor.position.round for w in cluster.workers if not w.stopped and not has_straggler_state(w)
+        ]
+        if self.chaos.kill_after_minority_commit and not 0 < 2 * rounds_held.count(self._round()) < len(rounds_held):
             return False
-        if cluster.machine.phase is ServerPhase.FINISHED or cluster.book is None:
+        if cluster.machine.phase is ServerPhase.FINISHED or cluster.oracle is None:
             return False
         if (
             self.crashes
             and self.chaos.restarts
-            and any(w.engine.has_never_contributed for w in cluster.workers if not w.out)
+            and any(w.engine.has_never_contributed for w in cluster.workers if not w.stopped)
         ):
             return False  # Only the server knows the state of the crashed processes.
         holders = self._replica_holders()
@@ -509,12 +513,12 @@ class _Schedule:
         if not holders or max(rounds) == 0:
             return True
         furthest = max(holders, key=lambda w: (w.engine.anchor.position.round, w.engine.anchor.position.term))
-        top = cluster.book.node_of(furthest.engine.anchor)
+        top = cluster.oracle.node_of(furthest.engine.anchor)
         assert top is not None
         chain = {id(node) for node in top.chain()}
         recent = []
         for w in holders:
-            node = cluster.book.node_of(w.engine.anchor)
+            node = cluster.oracle.node_of(w.engine.anchor)
             assert node is not None
             before = node.parent if id(node) not in chain else node
             if node.position.round >= top.position.round - 1 and (before is None or id(before) in chain):
@@ -524,20 +528,20 @@ class _Schedule:
         return 2 * len(recent) > len(holders) and few
 
 
-def aside(worker: SimWorker) -> bool:
+def has_straggler_state(worker: SimWorker) -> bool:
     """Return whether the worker holds a straggler's private state."""
     return ends_with_async_round(worker.engine.anchor.history.last(1))
 
 
-DEFAULTS = Chaos(
+DEFAULTS = RandomSchedule(
     cut=0.003,
     slow=True,
-    thin=0.001,
+    link_change=0.001,
     rounds=30,
     density=(None,),
     selections=(SelectionKind.SWEEP,),
     wire_dtype=None,
-    paces=((None,), (None,)),
+    step_choices=((None,), (None,)),
     events=200_000,
 )
 """The default settings of `loscar run`, with slow workers and links of changing speed."""

@@ -35,18 +35,18 @@ from loscar_proto.rpc.channel import TRAIN_METHOD
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """The HTTP/2 client connection preface, followed by an empty SETTINGS frame."""
 
-NO_STATISTICS = np.empty(0, np.float32)
+NO_BUFFERS = np.empty(0, np.float32)
 
 
-def layout_of(dimension: int) -> Layout:
-    return Layout((TensorSpec("w", (dimension,), "float32"),))
+def make_layout(num_parameters: int) -> Layout:
+    return Layout((TensorSpec("w", (num_parameters,), "float32"),))
 
 
-def engine_of(name: str, dimension: int, incarnation: bytes | None = None) -> WorkerStateMachine:
+def make_engine(name: str, num_parameters: int, incarnation: bytes | None = None) -> WorkerStateMachine:
     """Return a worker engine whose model is all zeros."""
     resolved_incarnation = name.encode()[:16].ljust(16, b".") if incarnation is None else incarnation
     return WorkerStateMachine(
-        name, resolved_incarnation, layout_of(dimension), np.zeros(dimension, np.float32), NO_STATISTICS
+        name, resolved_incarnation, make_layout(num_parameters), np.zeros(num_parameters, np.float32), NO_BUFFERS
     )
 
 
@@ -144,7 +144,7 @@ class Http2:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class RoundOutcome:
     """Result of a round: the aggregate update, the number of members, and each bucket's bitmap of included slots."""
 
     change: np.ndarray
@@ -167,7 +167,7 @@ class RawStream:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         requests = iter(self._requests.get, None)
         self.call = channel.stream_stream(TRAIN_METHOD)(requests, timeout=deadline_s, metadata=metadata)
-        self.together: list[int] = []
+        self.batch_sizes: list[int] = []
         """Number of protocol messages in each received gRPC message."""
         self._waiting: deque[ServerMessage] = deque()
 
@@ -189,7 +189,7 @@ class RawStream:
         """Return the next message. Batched messages are returned one at a time."""
         if not self._waiting:
             self._waiting.extend(decode_server_messages(next(self.call)))
-            self.together.append(len(self._waiting))
+            self.batch_sizes.append(len(self._waiting))
         return self._waiting.popleft()
 
     def status(self) -> tuple[grpc.StatusCode, str]:
@@ -202,7 +202,7 @@ class RawStream:
         return self.call.code(), self.call.details()
 
 
-class HandWorker:
+class ManualWorker:
     """A well-behaved worker that the test drives one action at a time.
 
     Args:
@@ -244,11 +244,11 @@ class HandWorker:
         self.opened = None
         plan, size = opened.plan, opened.indices.size
         values = self.engine.anchor.gather(plan, opened.indices, 0, size) + np.float32(value)
-        for message in self.engine.make_contribution(opened, values, NO_STATISTICS, 1, 0) or []:
+        for message in self.engine.make_contribution(opened, values, NO_BUFFERS, 1, 0) or []:
             self.stream.send(message)
         return plan
 
-    def round(self, value: float) -> Outcome:
+    def round(self, value: float) -> RoundOutcome:
         """Contribute, and wait for the commit."""
         plan = self.contribute(value)
         self.received.clear()
@@ -257,7 +257,7 @@ class HandWorker:
                 if isinstance(effect, AggregateUpdate) and effect.plan.round == plan.round:
                     [commit] = [m for m in self.received if isinstance(m, Commit)]
                     included = [m.included for m in self.received if isinstance(m, AggregateChunk) and m.offset == 0]
-                    return Outcome(effect.new_anchor - effect.anchor, commit.members, included)
+                    return RoundOutcome(effect.new_anchor - effect.anchor, commit.members, included)
 
     def keep_alive(self) -> None:
         """Send heartbeats from a background thread until the stream closes."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from scripted_server import Desk, incarnation
+from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import (
@@ -18,7 +18,7 @@ from loscar_core.protocol.messages import (
 )
 
 
-def replica_report(server: Desk) -> dict[str, Any]:
+def replica_report(server: ScriptedServer) -> dict[str, Any]:
     """Return the hello fields of a worker whose replica is up to date with `server`."""
     state = server.machine.replica
     assert state is not None
@@ -35,9 +35,9 @@ def replica_report(server: Desk) -> dict[str, Any]:
     }
 
 
-def server_after_rounds(rounds: int, *peers: int, value: float) -> Desk:
+def server_after_rounds(rounds: int, *peers: int, value: float) -> ScriptedServer:
     """Return a server on which `peers` have committed `rounds` rounds, contributing `value` to each."""
-    server = Desk().start(*peers)
+    server = ScriptedServer().start(*peers)
     for _ in range(rounds):
         for peer in peers:
             server.contribute(peer, value)
@@ -62,7 +62,7 @@ class RecoveryScenario:
         assert state is not None
         self.state = state
         self.report = replica_report(before) | {"vector_checksum": state_checksum(state.vector, state.buffers)}
-        self.server = Desk()
+        self.server = ScriptedServer()
 
     def reconnect(self, *peers: int, **changes: Any) -> None:
         """Send a hello from each of `peers`, with `changes` applied to its report."""

@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from random_schedules import DEFAULTS, Chaos
-from unstable_links import DEATHS, Links
+from random_schedules import DEFAULTS, RandomSchedule
+from unstable_links import CHANGES_WITH_CRASHES, LinkSchedule
 
 from loscar._sync.communicator import PendingUpdateCompactor
 from loscar._sync.thread_mailbox import PreparedUpdate
@@ -37,15 +37,15 @@ from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpda
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
 
-KILLS = Chaos(cut=0.004, kill=0.0012, kills=6)
-BARELY = Chaos(cut=0.004, kill=0.05, kills=6, barely=True)
-RESTARTS = Chaos(
+KILLS = RandomSchedule(cut=0.004, kill=0.0012, kills=6)
+MINORITY_COMMITS = RandomSchedule(cut=0.004, kill=0.05, kills=6, kill_after_minority_commit=True)
+RESTARTS = RandomSchedule(
     workers=(2, 3), density=(0.5,), rounds=30, kill=0.002, kills=1, standby=True, zombies=True, restarts=0.001
 )
-CUTS = Chaos(cut=0.008, cuts=20)
+CUTS = RandomSchedule(cut=0.008, cuts=20)
 
 
-def commit_by_part(patch: pytest.MonkeyPatch) -> Chaos:
+def commit_by_bucket(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Apply each bucket as soon as its aggregate arrives instead of waiting for the commit."""
     original = WorkerStateMachine.on_message
 
@@ -66,7 +66,7 @@ def commit_by_part(patch: pytest.MonkeyPatch) -> Chaos:
     return KILLS
 
 
-def no_inclusion(patch: pytest.MonkeyPatch) -> Chaos:
+def no_inclusion(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Ignore the inclusion table on catch-up, so that a contribution whose aggregate was lost counts as excluded."""
 
     def resolve(
@@ -84,7 +84,7 @@ def no_inclusion(patch: pytest.MonkeyPatch) -> Chaos:
     return CUTS
 
 
-def no_undo(patch: pytest.MonkeyPatch) -> Chaos:
+def no_undo(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Keep the contributions to abandoned rounds subtracted instead of undoing them."""
     original = ContributionLog.revert_outcome
 
@@ -95,16 +95,16 @@ def no_undo(patch: pytest.MonkeyPatch) -> Chaos:
         return 0
 
     patch.setattr(ContributionLog, "revert_outcome", keep)
-    return BARELY
+    return MINORITY_COMMITS
 
 
-def no_terms(patch: pytest.MonkeyPatch) -> Chaos:
+def no_terms(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Use term 1 for every server process instead of starting a new term."""
     patch.setattr(TermTracker, "current", property(lambda self: 1, lambda self, value: None), raising=False)
-    return Chaos(cut=0.004, kill=0.0012, kills=6, zombies=True)
+    return RandomSchedule(cut=0.004, kill=0.0012, kills=6, zombies=True)
 
 
-def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
+def no_majority(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Recover from the first worker that holds any state instead of the state that a majority confirms."""
 
     def first(reports: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
@@ -118,7 +118,7 @@ def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
     return KILLS
 
 
-def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
+def contribute_again_after_reconnect(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Make a new contribution to the same round after a reconnect instead of resending the first."""
     original = WorkerStateMachine._enter_round
 
@@ -133,13 +133,13 @@ def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
     return CUTS
 
 
-def forgotten_at_once(patch: pytest.MonkeyPatch) -> Chaos:
+def prune_immediately(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Prune contribution records immediately instead of keeping them until a majority has advanced."""
     patch.setattr(ContributionLog, "prune_before", lambda self, round_, *, term_unconfirmed: self.records.clear() or [])
     return KILLS
 
 
-def own_slot(patch: pytest.MonkeyPatch) -> Chaos:
+def ignore_roster(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Identify the worker's contribution by its current slot instead of the roster at the start of the round."""
 
     original = WorkerStateMachine.on_message
@@ -150,45 +150,47 @@ def own_slot(patch: pytest.MonkeyPatch) -> Chaos:
         return original(self, message)
 
     patch.setattr(WorkerStateMachine, "on_message", present)
-    return Chaos(crash=0.004, crashes=8, rounds=20)
+    return RandomSchedule(crash=0.004, crashes=8, rounds=20)
 
 
-def no_attendance(patch: pytest.MonkeyPatch) -> Chaos:
+def no_quorum(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Continue without a quorum of the last round's members, although the workers know other servers."""
     patch.setattr(Quorum, "has_quorum", lambda self, members: True)
     patch.setattr(Quorum, "requires_majority", lambda self, position: False)
-    return Chaos(workers=(3, 4), rounds=30, cut=0.01, cuts=30, standby=True, limits={"recovery_timeout_s": 3.0})
+    return RandomSchedule(
+        workers=(3, 4), rounds=30, cut=0.01, cuts=30, standby=True, limits={"recovery_timeout_s": 3.0}
+    )
 
 
-def no_look_elsewhere(patch: pytest.MonkeyPatch) -> Chaos:
+def vote_without_probing(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Let a restarted worker vote for its predecessor without having probed the other servers for the run."""
     patch.setattr(server_attendance, "can_vote_for", lambda process, member, limit: True)
     return RESTARTS
 
 
-TRAITORS = Chaos(cut=0.003, joiners=3, traitors=2, jumps=1e-9, limits={"round_timeout_s": 20.0})
+ATTACKERS = RandomSchedule(cut=0.003, joiners=3, attackers=2, jumps=1e-9, limits={"round_timeout_s": 20.0})
 
 
-def names_for_all(patch: pytest.MonkeyPatch) -> Chaos:
+def no_name_ownership(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Give a name and an incarnation to the latest process that claims them, without checking ownership."""
     patch.setattr(server_members, "verify_incarnation_secret", lambda secret, incarnation: None)
     patch.setattr(NameRegistry, "resolve", lambda self, hello, lease_s, now: hello.name)
-    return TRAITORS
+    return ATTACKERS
 
 
-def waits_for_promises(patch: pytest.MonkeyPatch) -> Chaos:
+def wait_for_idle_members(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Make rounds wait for every member that reports ready, even if it never contributes."""
     patch.setattr(Member, "is_contributing", property(lambda self: True, lambda self, value: None), raising=False)
-    return TRAITORS
+    return ATTACKERS
 
 
-def patient_with_donors(patch: pytest.MonkeyPatch) -> Chaos:
+def no_donor_timeout(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Never replace a donor that does not send the requested model."""
     patch.setattr(Recovery, "_replace_slow_donor", lambda self: None)
-    return replace(TRAITORS, kill=0.01, kills=3)
+    return replace(ATTACKERS, kill=0.01, kills=3)
 
 
-def final_answer_at_once(patch: pytest.MonkeyPatch) -> Chaos:
+def delay_final_aggregate(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Delay the aggregate of the final round by the Q overlap steps, which are then lost."""
     original = SyncSchedule.next_action
 
@@ -201,10 +203,10 @@ def final_answer_at_once(patch: pytest.MonkeyPatch) -> Chaos:
         )
 
     patch.setattr(SyncSchedule, "next_action", late)
-    return Chaos(paces=((1,), (4,)))
+    return RandomSchedule(step_choices=((1,), (4,)))
 
 
-def only_what_is_in_flight_waits(patch: pytest.MonkeyPatch) -> Chaos:
+def delay_every_aggregate(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Delay every aggregate by the Q overlap steps, even with no contribution in flight, which can deadlock."""
     original = SyncSchedule.next_action
 
@@ -214,10 +216,10 @@ def only_what_is_in_flight_waits(patch: pytest.MonkeyPatch) -> Chaos:
         return original(self, update, opened, now)
 
     patch.setattr(SyncSchedule, "next_action", stuck)
-    return Chaos(cut=0.02, cuts=50, kill=0.002, kills=6, paces=((0,), (4,)))
+    return RandomSchedule(cut=0.02, cuts=50, kill=0.002, kills=6, step_choices=((0,), (4,)))
 
 
-def a_wish_is_repeated(patch: pytest.MonkeyPatch) -> Chaos:
+def forget_stop_request(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Send a stop request only to the current server instead of repeating it after a reconnect."""
     hello = WorkerStateMachine.make_hello
 
@@ -226,16 +228,16 @@ def a_wish_is_repeated(patch: pytest.MonkeyPatch) -> Chaos:
         return hello(self)
 
     patch.setattr(WorkerStateMachine, "make_hello", forget)
-    return Chaos(cut=0.01, kill=0.002, asks=True)
+    return RandomSchedule(cut=0.01, kill=0.002, worker_requests_stop=True)
 
 
-def the_start_has_a_limit(patch: pytest.MonkeyPatch) -> Chaos:
+def no_start_timeout(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Make round 1 wait indefinitely for a worker that never becomes ready."""
     patch.setattr(Training, "_latest_start", lambda self: float("inf"))
-    return Chaos(deadlines=True, unready=True)
+    return RandomSchedule(deadlines=True, unready=True)
 
 
-def only_the_server_knows(patch: pytest.MonkeyPatch) -> Links:
+def omit_async_updates_from_commit(patch: pytest.MonkeyPatch) -> LinkSchedule:
     """Leave applied straggler updates out of commits, so that only the server's inclusion table has them."""
     original = SyncAggregator.make_commit_message
 
@@ -243,44 +245,44 @@ def only_the_server_knows(patch: pytest.MonkeyPatch) -> Links:
         return replace(original(self, plan, elapsed_s), async_applied={})
 
     patch.setattr(SyncAggregator, "make_commit_message", forget, raising=False)
-    return Links(DEATHS)
+    return LinkSchedule(CHANGES_WITH_CRASHES)
 
 
-def the_remainder_is_gone(patch: pytest.MonkeyPatch) -> Links:
+def ignore_lost_residual(patch: pytest.MonkeyPatch) -> LinkSchedule:
     """Count straggler updates in a lost residual as included instead of returning them to their workers."""
     patch.setattr(reconcile_contributions, "_uncovered_values", lambda *_: None)
-    return Links(("a thin link", "the server dies"))
+    return LinkSchedule(("a thin link", "the server dies"))
 
 
-def the_end_waits(patch: pytest.MonkeyPatch) -> Chaos:
+def no_wait_in_final_round(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Hold the final round without waiting for recently disconnected workers."""
     patch.setattr(DisconnectedWorkers, "reconnect_deadlines", lambda self, now: {})
-    return Chaos(cut=0.01, cuts=50, rounds=5)
+    return RandomSchedule(cut=0.01, cuts=50, rounds=5)
 
 
-RULES: dict[str, Callable[[pytest.MonkeyPatch], Chaos | Links]] = {
+RULES: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule | LinkSchedule]] = {
     f.__name__: f
     for f in (
-        commit_by_part,
+        commit_by_bucket,
         no_inclusion,
         no_undo,
         no_terms,
         no_majority,
-        taken_again,
-        forgotten_at_once,
-        own_slot,
-        no_attendance,
-        names_for_all,
-        waits_for_promises,
-        patient_with_donors,
-        the_end_waits,
-        final_answer_at_once,
-        only_what_is_in_flight_waits,
-        a_wish_is_repeated,
-        the_start_has_a_limit,
-        no_look_elsewhere,
-        only_the_server_knows,
-        the_remainder_is_gone,
+        contribute_again_after_reconnect,
+        prune_immediately,
+        ignore_roster,
+        no_quorum,
+        no_name_ownership,
+        wait_for_idle_members,
+        no_donor_timeout,
+        no_wait_in_final_round,
+        delay_final_aggregate,
+        delay_every_aggregate,
+        forget_stop_request,
+        no_start_timeout,
+        vote_without_probing,
+        omit_async_updates_from_commit,
+        ignore_lost_residual,
     )
 }
 """Mutations for the rules of proto/SPEC.md, by function name."""
@@ -291,7 +293,7 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], Chaos | Links]] = {
 # delay the other workers, so `test_guarantees.py` covers them.
 
 
-def waiting_averages_are_joined(patch: pytest.MonkeyPatch) -> Chaos:
+def drop_earlier_aggregate(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Keep only the later of two pending aggregates for the same coordinates instead of combining them."""
     original = PendingUpdateCompactor.compact
 
@@ -304,7 +306,7 @@ def waiting_averages_are_joined(patch: pytest.MonkeyPatch) -> Chaos:
     return DEFAULTS
 
 
-def pauses_have_a_reason(patch: pytest.MonkeyPatch) -> Chaos:
+def grow_sync_interval(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Increase the sync interval at every tuning step instead of deriving it from measured rounds."""
     original = AutoTuner.autotune
 
@@ -317,7 +319,7 @@ def pauses_have_a_reason(patch: pytest.MonkeyPatch) -> Chaos:
     return replace(DEFAULTS, events=40_000)
 
 
-def aside_with_the_others_table(patch: pytest.MonkeyPatch) -> Chaos:
+def stale_straggler_inclusion(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Start a new straggler without the updates applied for other stragglers, leaving its inclusion table stale."""
     original = StragglerAggregator.__init__
 
@@ -329,11 +331,11 @@ def aside_with_the_others_table(patch: pytest.MonkeyPatch) -> Chaos:
     return DEFAULTS
 
 
-MISTAKES: dict[str, Callable[[pytest.MonkeyPatch], Chaos]] = {
+TRAINING_MUTATIONS: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule]] = {
     f.__name__: f
     for f in (
-        waiting_averages_are_joined,
-        pauses_have_a_reason,
-        aside_with_the_others_table,
+        drop_earlier_aggregate,
+        grow_sync_interval,
+        stale_straggler_inclusion,
     )
 }

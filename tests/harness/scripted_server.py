@@ -30,7 +30,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.state_machine import ServerStateMachine
 
-RUN = b"r" * 16
+RUN_ID = b"r" * 16
 M = TypeVar("M")
 
 
@@ -38,14 +38,14 @@ def incarnation(text: str) -> bytes:
     return text.encode()[:16].ljust(16, b".")
 
 
-def layout(dimension: int = 8, statistics: int = 0, name: str = "w") -> Layout:
+def layout(num_parameters: int = 8, buffer_size: int = 0, name: str = "w") -> Layout:
     return Layout(
-        (TensorSpec(name, (dimension,), "float32"),),
-        (TensorSpec("mean", (statistics,), "float32"),) if statistics else (),
+        (TensorSpec(name, (num_parameters,), "float32"),),
+        (TensorSpec("mean", (buffer_size,), "float32"),) if buffer_size else (),
     )
 
 
-class Desk:
+class ScriptedServer:
     """A server machine whose clock and peers the test controls.
 
     Args:
@@ -57,8 +57,8 @@ class Desk:
     def __init__(
         self,
         *,
-        dimension: int = 8,
-        statistics: int = 0,
+        num_parameters: int = 8,
+        buffer_size: int = 0,
         config: dict[str, Any] | None = None,
         limits: dict[str, Any] | None = None,
         sizes: TransferSizes = TransferSizes(),
@@ -69,17 +69,17 @@ class Desk:
         )
         limit_fields["sizes"] = sizes
         self.now = 0.0
-        self.machine = ServerStateMachine(RunConfig(**config_fields), ServerLimits(**limit_fields), RUN, self.now)
-        self.layout = layout(dimension, statistics)
-        self.vector = np.arange(dimension, dtype=np.float32)
-        self.statistics = np.zeros(statistics, np.float32)
+        self.machine = ServerStateMachine(RunConfig(**config_fields), ServerLimits(**limit_fields), RUN_ID, self.now)
+        self.layout = layout(num_parameters, buffer_size)
+        self.vector = np.arange(num_parameters, dtype=np.float32)
+        self.buffers = np.zeros(buffer_size, np.float32)
         self.sent: dict[int, list[ServerMessage]] = {}
         self.closed: dict[int, fx.CloseStream] = {}
         self.log: list[fx.ServerEffect] = []
 
     # --- events ---------------------------------------------------------------------------------------------
 
-    def _carry(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
+    def _apply_effects(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
         for effect in effects:
             match effect:
                 case fx.SendToPeers(peers, message):
@@ -93,20 +93,20 @@ class Desk:
         return effects
 
     def send(self, peer: int, message: WorkerMessage) -> list[fx.ServerEffect]:
-        return self._carry(self.machine.on_message(peer, message, self.now))
+        return self._apply_effects(self.machine.on_message(peer, message, self.now))
 
     def drop(self, peer: int) -> None:
-        self._carry(self.machine.on_disconnect(peer, self.now))
+        self._apply_effects(self.machine.on_disconnect(peer, self.now))
 
     def drained(self, peer: int) -> None:
-        self._carry(self.machine.on_outbox_empty(peer, self.now))
+        self._apply_effects(self.machine.on_outbox_empty(peer, self.now))
 
     def tick(self, now: float | None = None) -> None:
         self.now = self.now if now is None else now
-        self._carry(self.machine.tick(self.now))
+        self._apply_effects(self.machine.tick(self.now))
 
-    def stop(self, why: str = "enough") -> None:
-        self._carry(self.machine.request_stop(why, self.now))
+    def stop(self, reason: str = "enough") -> None:
+        self._apply_effects(self.machine.request_stop(reason, self.now))
 
     # --- peers ----------------------------------------------------------------------------------------------
 
@@ -119,12 +119,12 @@ class Desk:
             incarnation(name),
             None,
             self.layout,
-            state_checksum(self.vector, self.statistics),
+            state_checksum(self.vector, self.buffers),
         )
         return self.send(peer, replace(message, **changes))
 
-    def give_model(self, peer: int) -> None:
-        values = np.concatenate([self.vector, self.statistics])
+    def send_initial_model(self, peer: int) -> None:
+        values = np.concatenate([self.vector, self.buffers])
         self.send(peer, SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, values.size, values.tobytes()))
 
     def ready(self, *peers: int) -> None:
@@ -133,41 +133,41 @@ class Desk:
         for peer in peers:
             self.send(peer, Ready(state.position))
 
-    def start(self, *peers: int, **changes: Any) -> Desk:
+    def start(self, *peers: int, **changes: Any) -> ScriptedServer:
         """Join all peers, send the initial model from the donor, and open round 1."""
         for peer in peers:
             self.hello(peer, **changes)
         self.tick(self.now + self.machine.limits.start_delay_s)
         donor = next(p for p in peers if self.last(p, SnapshotRequest) is not None)
-        self.give_model(donor)
+        self.send_initial_model(donor)
         self.ready(*peers)
         self.tick(self.now + self.machine.limits.start_delay_s)
         assert self.machine.phase == "running", self.machine.phase
         return self
 
-    def contribution(self, value: float = 1.0, *, part: int = 0, **changes: Any) -> Contribution:
+    def contribution(self, value: float = 1.0, *, bucket: int = 0, **changes: Any) -> Contribution:
         """Return a contribution that fills one bucket of the open round with `value`."""
         current = self.machine.current_round
         assert current is not None
-        selected = current.buckets[part]
+        selected = current.buckets[bucket]
         dtype = WireDtype.FLOAT32 if selected.is_buffer else current.plan.wire_dtype
         payload = encode(np.full(selected.size, value, np.float32), dtype)
-        message = Contribution(self.machine.term, current.plan.round, part, 0, payload, current.checksum)
+        message = Contribution(self.machine.term, current.plan.round, bucket, 0, payload, current.checksum)
         return replace(message, **changes)
 
     def contribute(self, peer: int, value: float = 1.0) -> None:
         current = self.machine.current_round
         assert current is not None
-        for message in [self.contribution(value, part=p.index) for p in current.buckets]:
+        for message in [self.contribution(value, bucket=p.index) for p in current.buckets]:
             self.send(peer, message)
 
     # --- results --------------------------------------------------------------------------------------------
 
-    def got(self, peer: int, kind: type[M]) -> list[M]:
+    def received(self, peer: int, kind: type[M]) -> list[M]:
         return [m for m in self.sent.get(peer, []) if isinstance(m, kind)]
 
     def last(self, peer: int, kind: type[M]) -> M | None:
-        messages = self.got(peer, kind)
+        messages = self.received(peer, kind)
         return messages[-1] if messages else None
 
     def error(self, peer: int) -> LoscarError | None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 import torch
-from oracle import Taken
+from oracle import ObservedContribution
 from torch import nn
 
 from loscar._sync.model_sync import ModelSync
@@ -48,11 +48,11 @@ class Stream:
 class Vector(nn.Module):
     """A model with one parameter tensor and an optional buffer."""
 
-    def __init__(self, values: Floats, statistics: int = 0) -> None:
+    def __init__(self, values: Floats, buffer_size: int = 0) -> None:
         super().__init__()
         self.w = nn.Parameter(torch.from_numpy(values))
         self.running_mean: torch.Tensor | None
-        self.register_buffer("running_mean", torch.zeros(statistics) if statistics else None)
+        self.register_buffer("running_mean", torch.zeros(buffer_size) if buffer_size else None)
 
 
 class SimWorker:
@@ -87,18 +87,18 @@ class SimWorker:
         engine: WorkerStateMachine,
         rng: np.random.Generator,
         clock: Callable[[], float],
-        record_contribution: Callable[[Taken], None],
+        record_contribution: Callable[[ObservedContribution], None],
     ) -> None:
         self.name = engine.name
         self.engine = engine
         self.rng = rng
         self.stream: Stream | None = None
-        self.followed: ServerStateMachine | None = None
+        self.last_server: ServerStateMachine | None = None
         self.speed = self.link = 1.0
-        self.crashed = self.turned = self.resumed = False
+        self.crashed = self.malicious = self.resumed = False
         self.error: LoscarError | None = None
         self.progress = np.zeros(view.layout.num_parameters)
-        self.began = 0
+        self.joined_round = 0
         self.posted: deque[Callable[[], None]] = deque()
         self.history: list[we.ModelUpdate] = []
         self._model = model
@@ -130,14 +130,14 @@ class SimWorker:
         self.live[:] = values
 
     @property
-    def statistics(self) -> Floats:
+    def buffers(self) -> Floats:
         """Writable view of the model's buffer."""
         buffer = self._model.running_mean
         return np.empty(0, np.float32) if buffer is None else buffer.numpy()
 
-    @statistics.setter
-    def statistics(self, values: Floats) -> None:
-        self.statistics[:] = values
+    @buffers.setter
+    def buffers(self, values: Floats) -> None:
+        self.buffers[:] = values
 
     # --- its state ------------------------------------------------------------------------------------------
 
@@ -146,7 +146,7 @@ class SimWorker:
         return None if self.stream is None else self.stream.peer
 
     @property
-    def half(self) -> ModelSync:
+    def model_sync(self) -> ModelSync:
         return self.session.primary
 
     @property
@@ -173,11 +173,11 @@ class SimWorker:
         return [ready.update for ready in self.session.mailbox.updates]
 
     @property
-    def out(self) -> bool:
+    def stopped(self) -> bool:
         """Whether the worker has finished, crashed, failed or turned malicious."""
-        return self.finished or self.crashed or self.turned or self.error is not None
+        return self.finished or self.crashed or self.malicious or self.error is not None
 
-    def settled(self, scratch_model: FlatModel) -> Floats | None:
+    def merged_parameters(self, scratch_model: FlatModel) -> Floats | None:
         """Return the parameters as they will be after all pending merges, or None after a long absence.
 
         Args:
@@ -205,21 +205,21 @@ class SimWorker:
         step = self.rng.normal(size=self.live.size).astype(np.float32)
         self.live += step
         self.progress += step
-        self.statistics += self.rng.normal(size=self.statistics.size).astype(np.float32)
+        self.buffers += self.rng.normal(size=self.buffers.size).astype(np.float32)
         self.session.record_step()
 
-    def gather(self) -> None:
+    def take_snapshot(self) -> None:
         """Take a snapshot for the open round, regardless of the sync schedule."""
         assert self.session.try_join()
         opened = self.session.mailbox.pending_round
         assert opened is not None
-        self.half._snapshot(opened)
+        self.model_sync._snapshot(opened)
 
     def merge(self) -> None:
         """Merge all pending updates, regardless of the sync schedule."""
-        self.half.merge_pending()
+        self.model_sync.merge_pending()
 
-    def hand_over(self) -> None:
+    def run_io_callbacks(self) -> None:
         """Run the callbacks queued for the I/O thread."""
         while self.posted:
             self.posted.popleft()()
@@ -242,14 +242,14 @@ class SimWorker:
             match effect:
                 case we.InitializeModel():
                     self.progress[:] = 0
-                    self.began = self.engine.anchor.position.round
+                    self.joined_round = self.engine.anchor.position.round
                 case we.RoundOpened():
-                    self.followed = None if self.stream is None else self.stream.server
+                    self.last_server = None if self.stream is None else self.stream.server
 
     # --- as the session's observer --------------------------------------------------------------------------
 
     def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
-        self._record_contribution(Taken.of(engine, record))
+        self._record_contribution(ObservedContribution.from_record(engine, record))
 
     def before_merge(self, update: we.ModelUpdate) -> None:
         self._before = self.live.copy()

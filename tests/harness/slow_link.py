@@ -14,12 +14,12 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState
 
-SLOW_S, QUICK_S = 1.0, 0.05
+SLOW_S, FAST_S = 1.0, 0.05
 """Seconds from the opening of a round to the contribution of the slow worker and of the other workers."""
 LEASE_S = 60.0
 
 
-class Steady(np.random.Generator):
+class ConstantSteps(np.random.Generator):
     """A generator whose training steps add the same value to every coordinate."""
 
     def __init__(self, value: float) -> None:
@@ -30,7 +30,7 @@ class Steady(np.random.Generator):
         return np.full(size, self._value)
 
 
-class Road(Cluster):
+class SlowLink(Cluster):
     """A cluster whose last worker, `slow_worker`, exchanges messages only every `slow_s` seconds."""
 
     slow_s = SLOW_S
@@ -38,7 +38,7 @@ class Road(Cluster):
     def __init__(
         self,
         workers: int = 3,
-        dimension: int = 40,
+        num_parameters: int = 40,
         identical: bool = True,
         seed: int = 0,
         sizes: TransferSizes = TransferSizes(),
@@ -57,51 +57,51 @@ class Road(Cluster):
         settings: Any = {"seed": 5} | config
         run_config = RunConfig(**settings)
         options: Any = {"limits": server_limits, "sizes": sizes, "identical": identical, "seed": seed}
-        super().__init__(workers, run_config, dimension=dimension, **options)
-        self.watchful = False  # These runs are too long to check after every event.
+        super().__init__(workers, run_config, num_parameters=num_parameters, **options)
+        self.check_continuously = False  # These runs are too long to check after every event.
         self.connect_all()
         for worker in self.workers:
             self.deliver_up(worker)
-        self.thin = self.workers[-1]
-        self.quick = self.workers[:-1]
-        self.heard = 0.0
+        self.slow_worker = self.workers[-1]
+        self.fast_workers = self.workers[:-1]
+        self.last_slow_turn_s = 0.0
 
-    def go(self, seconds: float) -> None:
+    def run_for(self, seconds: float) -> None:
         until = self.now + seconds
         while self.now < until:
-            self.pass_time(QUICK_S)
-            if self.quick:
-                self.turn(*self.quick)
-            if self.now - self.heard >= self.slow_s:
-                self.heard = self.now
-                self.turn(self.thin)
+            self.pass_time(FAST_S)
+            if self.fast_workers:
+                self.turn(*self.fast_workers)
+            if self.now - self.last_slow_turn_s >= self.slow_s:
+                self.last_slow_turn_s = self.now
+                self.turn(self.slow_worker)
 
     def turn(self, *workers: SimWorker) -> None:
         self.exchange(*workers)
         for worker in workers:
             if worker.stream is not None:
                 self.train(worker)
-                self.hand_over(worker)
-                took_s = self.slow_s if worker is self.thin else QUICK_S
+                self.run_io_callbacks(worker)
+                took_s = self.slow_s if worker is self.slow_worker else FAST_S
                 report = WorkerReport(steps=worker.steps, elapsed_s=self.now, rtt_s=took_s)
                 worker.send([worker.engine.make_heartbeat(0, report)])
         self.exchange(*workers)
 
     def exchange(self, *workers: SimWorker) -> None:
         """Deliver the messages in flight. On the slow link, the replies to them wait for the next turn."""
-        if workers != (self.thin,) or self.slow_s <= QUICK_S:
+        if workers != (self.slow_worker,) or self.slow_s <= FAST_S:
             self.drain(*workers)
             return
-        stream = self.thin.stream
+        stream = self.slow_worker.stream
         for deliver, queue in (self.deliver_up, "up"), (self.deliver_down, "down"):
             for _ in range(0 if stream is None else len(getattr(stream, queue))):
-                deliver(self.thin)
+                deliver(self.slow_worker)
 
-    def until_aside(self) -> None:
+    def run_until_straggler(self) -> None:
         for _ in range(100):
-            if self.member(self.thin).state is MemberState.STRAGGLER:
+            if self.member(self.slow_worker).state is MemberState.STRAGGLER:
                 return
-            self.go(SLOW_S)
+            self.run_for(SLOW_S)
         raise AssertionError(self.describe())
 
     def member(self, worker: SimWorker) -> Member:
@@ -109,23 +109,23 @@ class Road(Cluster):
         return self.machine.members.by_peer[worker.peer]
 
     def stop(self) -> None:
-        self.carry_out(self.machine, self.machine.request_stop("enough", self.now))
+        self.apply_effects(self.machine, self.machine.request_stop("enough", self.now))
 
-    def until_finished(self) -> None:
+    def run_until_finished(self) -> None:
         for _ in range(100):
             if all(w.finished for w in self.workers if not w.crashed):
                 return
-            self.go(SLOW_S)
+            self.run_for(SLOW_S)
         raise AssertionError(self.describe())
 
-    def end_with_one_model(self) -> None:
+    def finish_and_check_models(self) -> None:
         self.stop()
-        self.until_finished()
+        self.run_until_finished()
         for worker in self.workers:
             assert worker.live.tobytes() == self.replica.vector.tobytes()
 
     @property
-    def held(self) -> np.ndarray:
+    def model_plus_residual(self) -> np.ndarray:
         """The global model plus the error-feedback residual, float64."""
         assert self.machine.residual is not None
         return self.replica.vector.astype(float) + self.machine.residual
@@ -136,9 +136,9 @@ class Road(Cluster):
         return self.machine.replica
 
     @property
-    def learned(self) -> np.ndarray:
+    def contributed_mean(self) -> np.ndarray:
         """Mean over the workers of the progress that they have contributed, float64."""
-        self.drain(*(self.quick if self.slow_s > QUICK_S else self.workers))
+        self.drain(*(self.fast_workers if self.slow_s > FAST_S else self.workers))
         total = np.zeros(self.replica.vector.size)
         for worker in self.workers:
             worker.merge()

@@ -27,22 +27,22 @@ def resume_worker(cluster: Cluster, dead: SimWorker, saved: tuple[Arrays, np.nda
     import_worker(successor.engine, decode_worker_state(arrays))
     successor.resumed = True
     successor.live = live.copy()
-    assert cluster.book is not None
-    for taken in cluster.book.taken.get(dead.engine.incarnation, []):
+    assert cluster.oracle is not None
+    for taken in cluster.oracle.contributions.get(dead.engine.incarnation, []):
         if any(record.plan == taken.plan for record in successor.engine.contribution_log.all_records()):
-            cluster.book.taken.setdefault(successor.engine.incarnation, []).append(taken)  # It may be resent.
+            cluster.oracle.contributions.setdefault(successor.engine.incarnation, []).append(taken)  # It may be resent.
     cluster.connect(successor)
     return successor
 
 
 def accounted_progress(cluster: Cluster, *incarnations: SimWorker) -> np.ndarray:
     """Return a worker's progress per coordinate that is in the global model or still unsent."""
-    assert cluster.book is not None
+    assert cluster.oracle is not None
     last = incarnations[-1]
-    node = cluster.book.node_of(last.engine.anchor)
+    node = cluster.oracle.node_of(last.engine.anchor)
     assert node is not None
     last.merge()
     total = last.live.astype(np.float64) - last.engine.anchor.vector
     for incarnation in {w.engine.incarnation for w in incarnations}:
-        total = total + node.own.get(incarnation, 0.0)
+        total = total + node.included_sum.get(incarnation, 0.0)
     return total

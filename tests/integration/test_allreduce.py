@@ -13,7 +13,7 @@ import grpc
 import numpy as np
 import pytest
 import torch
-from audited_workers import Crew, Gate, crew_in
+from audited_workers import AuditedWorkers, SwitchableProxy, open_audited_workers
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from raw_client import RawStream
 from torch import Tensor
@@ -36,8 +36,8 @@ NAMES = ("w0", "w1", "w2")
 
 
 @pytest.fixture
-def group(tmp_path: Path) -> Iterator[Crew]:
-    with crew_in(tmp_path) as workers:
+def group(tmp_path: Path) -> Iterator[AuditedWorkers]:
+    with open_audited_workers(tmp_path) as workers:
         yield workers
 
 
@@ -48,14 +48,14 @@ def pool() -> Iterator[ThreadPoolExecutor]:
     executor.shutdown(wait=False, cancel_futures=True)  # Closing a session releases its waiting callers.
 
 
-def start_and_join(processes: Processes, group: Crew, *flags: str, names: Sequence[str] = NAMES) -> Server:
-    server = processes.server(*group.flags, "--min-workers", str(len(names)), *flags)
+def start_and_join(processes: Processes, group: AuditedWorkers, *flags: str, names: Sequence[str] = NAMES) -> Server:
+    server = processes.server(*group.server_flags, "--min-workers", str(len(names)), *flags)
     group.join(dict.fromkeys(names, server.address))
     return server
 
 
 def all_reduce_concurrently(
-    group: Crew, pool: ThreadPoolExecutor, tensors: dict[str, Tensor], **options: object
+    group: AuditedWorkers, pool: ThreadPoolExecutor, tensors: dict[str, Tensor], **options: object
 ) -> list[Tensor]:
     """Call `all_reduce` on all given workers at once and return their results."""
     calls = [pool.submit(group.sessions[name].all_reduce, tensor, **options) for name, tensor in tensors.items()]  # type: ignore[arg-type]
@@ -68,7 +68,7 @@ def has_pending_calls(server: Server, count: int) -> Callable[[], bool]:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_every_worker_gets_the_mean_with_the_input_shape_and_dtype(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor, dtype: torch.dtype
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, dtype: torch.dtype
 ) -> None:
     """The first tensor spans several chunks. The second call without a label starts a new all-reduce."""
     start_and_join(processes, group)
@@ -85,7 +85,7 @@ def test_every_worker_gets_the_mean_with_the_input_shape_and_dtype(
 
 
 def test_rounds_continue_after_all_reduce_and_the_audit_passes(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
     server = start_and_join(processes, group)
     group.train_until(lambda: status_of(server.address).round >= 3, "rounds advance")
@@ -98,14 +98,14 @@ def test_rounds_continue_after_all_reduce_and_the_audit_passes(
     goal = status_of(server.address).round + 3
     group.train_until(lambda: status_of(server.address).round >= goal, "rounds advance")
     server.end_run()
-    audit = group.audited()
+    audit = group.finish_and_audit()
     assert audit.failures == []
     assert server.wait() == 0
     assert "Traceback" not in server.err
 
 
 def test_all_reduce_works_after_the_run_has_finished(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
     start_and_join(processes, group, "--rounds", "2")
     group.train_until(lambda: all(s.finished for s in group.sessions.values()), "the run ends")
@@ -113,7 +113,9 @@ def test_all_reduce_works_after_the_run_has_finished(
     assert [float(x) for x in results] == [1.0] * 3
 
 
-def test_a_worker_that_leaves_is_not_waited_for(processes: Processes, group: Crew, pool: ThreadPoolExecutor) -> None:
+def test_a_worker_that_leaves_is_not_waited_for(
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+) -> None:
     server = start_and_join(processes, group)
     calls = [pool.submit(group.sessions[name].all_reduce, torch.tensor(v)) for name, v in (("w0", 1.0), ("w1", 2.0))]
     wait_until(has_pending_calls(server, 2), "two tensors have arrived")
@@ -123,7 +125,7 @@ def test_a_worker_that_leaves_is_not_waited_for(processes: Processes, group: Cre
 
 @pytest.mark.slow
 def test_late_caller_gets_the_mean_of_the_others(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = start_and_join(processes, group)
     on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
@@ -138,7 +140,7 @@ def test_late_caller_gets_the_mean_of_the_others(
 
 
 def test_worker_that_joins_during_a_call_gets_the_mean_of_the_others(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
     server = start_and_join(processes, group, names=("w0", "w1"))
     group.train_until(lambda: status_of(server.address).round >= 2, "rounds advance")
@@ -154,7 +156,7 @@ def test_worker_that_joins_during_a_call_gets_the_mean_of_the_others(
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "options"), [(8, {"timeout_s": 0.01}), (8, {"at_least": 1 << 30}), (9, {})], ids=str)
 def test_first_caller_does_not_set_the_options_for_the_others(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor, size: int, options: dict[str, Any]
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, size: int, options: dict[str, Any]
 ) -> None:
     """An authenticated worker calls before the others and uses the next automatic label."""
     server = start_and_join(processes, group, names=(*NAMES, "bad"))
@@ -172,7 +174,7 @@ def test_first_caller_does_not_set_the_options_for_the_others(
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "paused"])
 def test_all_reduce_survives_a_server_restart(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor, number: signal.Signals
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, number: signal.Signals
 ) -> None:
     """Two workers are waiting when the server exits. The new server has no checkpoint and waits for the third."""
     first = start_and_join(processes, group)
@@ -183,7 +185,7 @@ def test_all_reduce_survives_a_server_restart(
     first.signal(number)
     first.wait()
     assert not any(call.done() for call in calls)
-    second = processes.server(*group.flags, listen=first.address)
+    second = processes.server(*group.server_flags, listen=first.address)
     wait_until(has_pending_calls(second, 2), "both workers have resent their tensors")
     assert not any(call.done() for call in calls)
     last = group.sessions["w2"].all_reduce(torch.tensor(values["w2"]))
@@ -193,26 +195,26 @@ def test_all_reduce_survives_a_server_restart(
 
 
 def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    server = processes.server(*group.flags, "--min-workers", "3")
-    gate = Gate(server.address)
+    server = processes.server(*group.server_flags, "--min-workers", "3")
+    gate = SwitchableProxy(server.address)
     try:
         group.join({"w0": server.address, "w1": server.address, "w2": gate.address})
         values = {name: torch.randn(600_000) for name in NAMES}
         calls = [pool.submit(group.sessions["w2"].all_reduce, values["w2"])]
         wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
-        gate.shut()
+        gate.disable()
         wait_until(lambda: not status_of(server.address).all_reduces, "the call has ended with its stream")
-        gate.open()
+        gate.enable()
         wait_until(has_pending_calls(server, 1), "w2 has resent its tensor")
         calls += [pool.submit(group.sessions["w0"].all_reduce, values["w0"])]
         wait_until(has_pending_calls(server, 2), "two tensors have arrived")
-        gate.shut()
+        gate.disable()
         wait_until(has_pending_calls(server, 1), "the connection has broken again")
         calls += [pool.submit(group.sessions["w1"].all_reduce, values["w1"])]
         wait_until(has_pending_calls(server, 2), "the others wait for w2")
-        gate.open()
+        gate.enable()
         means = [call.result(DEADLINE_S) for call in calls]
         torch.testing.assert_close(means[0], torch.stack(list(values.values())).mean(0))
         assert all(torch.equal(mean, means[0]) for mean in means)
@@ -220,7 +222,7 @@ def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
         gate.close()
 
 
-def test_invalid_arguments_are_rejected_before_anything_is_sent(processes: Processes, group: Crew) -> None:
+def test_invalid_arguments_are_rejected_before_anything_is_sent(processes: Processes, group: AuditedWorkers) -> None:
     server = start_and_join(processes, group, names=("w0",))
     session = group.sessions["w0"]
     for error, message, call in (
@@ -242,7 +244,7 @@ def test_invalid_arguments_are_rejected_before_anything_is_sent(processes: Proce
 
 
 def test_tensor_of_another_size_is_rejected_without_affecting_the_others(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
     server = start_and_join(processes, group)
     calls = [pool.submit(group.sessions[name].all_reduce, torch.ones(3)) for name in ("w0", "w1")]
@@ -255,7 +257,7 @@ def test_tensor_of_another_size_is_rejected_without_affecting_the_others(
     assert all(torch.equal(call.result(DEADLINE_S), torch.full((3,), 2.0)) for call in calls)
 
 
-def test_tensor_above_the_server_limit_is_rejected(processes: Processes, group: Crew) -> None:
+def test_tensor_above_the_server_limit_is_rejected(processes: Processes, group: AuditedWorkers) -> None:
     start_and_join(processes, group, "--max-all-reduce", "1000", names=("w0",))
     session = group.sessions["w0"]
     assert torch.equal(session.all_reduce(torch.ones(125)), torch.ones(125))
@@ -264,7 +266,7 @@ def test_tensor_above_the_server_limit_is_rejected(processes: Processes, group: 
 
 
 def test_pending_call_fails_when_the_session_is_replaced(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
     server = start_and_join(processes, group)
     pending: Future[Tensor] = pool.submit(group.sessions["w0"].all_reduce, torch.ones(1))
@@ -281,7 +283,7 @@ def test_pending_call_fails_when_the_session_is_replaced(
 
 
 def test_failed_call_uses_up_its_label_so_that_later_calls_match(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
     start_and_join(processes, group, names=("w0", "w1"))
     with pytest.raises(NonFiniteError):
@@ -293,7 +295,7 @@ def test_failed_call_uses_up_its_label_so_that_later_calls_match(
 
 @pytest.mark.parametrize("method", ["interrupt", "close"])
 def test_interrupt_and_close_release_a_waiting_caller(
-    processes: Processes, group: Crew, pool: ThreadPoolExecutor, method: str
+    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, method: str
 ) -> None:
     server = start_and_join(processes, group)
     pending = pool.submit(group.sessions["w0"].all_reduce, torch.ones(1))
@@ -304,7 +306,7 @@ def test_interrupt_and_close_release_a_waiting_caller(
 
 
 @pytest.mark.slow
-def test_reused_label_is_rejected(processes: Processes, group: Crew, pool: ThreadPoolExecutor) -> None:
+def test_reused_label_is_rejected(processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor) -> None:
     start_and_join(processes, group)
     on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
     all_reduce_concurrently(group, pool, on_time, label="epoch", timeout_s=4.0)
@@ -312,7 +314,7 @@ def test_reused_label_is_rejected(processes: Processes, group: Crew, pool: Threa
         group.sessions["w0"].all_reduce(torch.tensor(5.0), "epoch")
 
 
-def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, group: Crew) -> None:
+def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, group: AuditedWorkers) -> None:
     server = start_and_join(processes, group, names=("w0",))
     engine = group.sessions["w0"]._engine
     first = AllReduceChunk(1, "x", 4, "float32", 30.0, values=bytes(8))

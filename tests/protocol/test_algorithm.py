@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from cluster import Cluster, cluster_of
-from scripted_server import Desk
+from cluster import Cluster, make_cluster
+from scripted_server import ScriptedServer
 from small_sizes import POLICY_SIZES
 
 from loscar._sync import communicator
@@ -27,7 +27,7 @@ LOW_PRECISION_DTYPES = [kind for kind in WireDtype if kind is not WireDtype.FLOA
 def test_global_model_does_not_depend_on_the_order_of_arrival(wire_dtype: WireDtype) -> None:
     results = set()
     for schedule in range(6):
-        run = cluster_of(4, schedule=schedule, local_steps=2, overlap_steps=3, density=0.3, wire_dtype=wire_dtype)
+        run = make_cluster(4, schedule=schedule, local_steps=2, overlap_steps=3, density=0.3, wire_dtype=wire_dtype)
         run.run()
         run.check_end()
         state = run.machine.replica
@@ -47,9 +47,9 @@ def run_round(run: Cluster, *, in_flight: int) -> list[tuple[np.ndarray, np.ndar
             w.step()
     before = []
     for w in run.workers:
-        w.gather()
+        w.take_snapshot()
         y = w.live.copy()
-        run.hand_over(w)
+        run.run_io_callbacks(w)
         for _ in range(in_flight and int(w.rng.integers(0, in_flight + 1))):
             w.step()
         before.append((y, w.live.copy()))
@@ -72,7 +72,7 @@ def last_round_indices(run: Cluster) -> np.ndarray:
 @pytest.mark.parametrize("density", [0.1, 0.4, 1.0])
 @pytest.mark.parametrize("selection", [SelectionKind.RANDOM, SelectionKind.SWEEP])
 def test_delay_corrected_merge_preserves_the_mean_and_the_drift(density: float, selection: SelectionKind) -> None:
-    run = cluster_of(4, aggregation=Aggregation.MEAN, density=density, selection=selection)
+    run = make_cluster(4, aggregation=Aggregation.MEAN, density=density, selection=selection)
     for _ in range(5):
         rounds = run_round(run, in_flight=5)
         y, z, x = (np.array(column, np.float64) for column in zip(*rounds, strict=True))
@@ -84,7 +84,7 @@ def test_delay_corrected_merge_preserves_the_mean_and_the_drift(density: float, 
 
 
 def test_overwriting_merge_loses_the_overlap_steps() -> None:
-    run = cluster_of(3, aggregation=Aggregation.MEAN, density=1.0, merge=MergeKind.OVERWRITE)
+    run = make_cluster(3, aggregation=Aggregation.MEAN, density=1.0, merge=MergeKind.OVERWRITE)
     rounds = run_round(run, in_flight=6)
     y, z, x = (np.array(column, np.float64) for column in zip(*rounds, strict=True))
     np.testing.assert_allclose(x, np.broadcast_to(y.mean(0), x.shape), atol=1e-5)
@@ -95,7 +95,7 @@ def test_overwriting_merge_loses_the_overlap_steps() -> None:
 def test_without_overlap_both_merges_are_the_same(density: float) -> None:
     results = []
     for kind in MergeKind.DELAY_CORRECTED, MergeKind.OVERWRITE:
-        run = cluster_of(3, density=density, merge=kind, overlap_steps=0)
+        run = make_cluster(3, density=density, merge=kind, overlap_steps=0)
         for _ in range(3):
             rounds = run_round(run, in_flight=0)
         results.append([x for _, _, x in rounds])
@@ -136,7 +136,7 @@ def test_steady_state_disagreement_matches_the_theory(kind: MergeKind, in_flight
 
 @pytest.mark.parametrize("wire_dtype", LOW_PRECISION_DTYPES)
 def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype) -> None:
-    run = cluster_of(
+    run = make_cluster(
         3, aggregation=Aggregation.MEAN, density=0.5, selection=SelectionKind.RANDOM, wire_dtype=wire_dtype
     )
     start = run.workers[0].engine.anchor.vector.astype(np.float64)
@@ -149,8 +149,8 @@ def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype)
         node = run.check_server(run.machine)
         s = last_round_indices(run)
         for worker, (y, _, x) in zip(run.workers, rounds, strict=True):
-            contribution = run.book.taken[worker.engine.incarnation][-1]
-            assert node.came_in[contribution] == 1
+            contribution = run.oracle.contributions[worker.engine.incarnation][-1]
+            assert node.newly_included[contribution] == 1
             assert node.parent is not None
             delta = y[s] - node.parent.content.vector[s]
             # Without overlap steps, x − a is exactly the quantization error.
@@ -169,7 +169,7 @@ def test_server_feeds_back_its_quantization_error_under_every_memory_policy(
     # The cluster's bookkeeping does not model the rounding of merges that are staged in bfloat16.
     monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
     settings = {"aggregation": Aggregation.MEAN, "density": 0.5, "wire_dtype": WireDtype.INT4}
-    run = cluster_of(3, sizes=POLICY_SIZES[policy], **settings)
+    run = make_cluster(3, sizes=POLICY_SIZES[policy], **settings)
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 3)
     assert run.machine.aggregator is not None
     assert run.machine.aggregator.memory_policy.name == policy
@@ -183,37 +183,41 @@ def test_server_feeds_back_its_quantization_error_under_every_memory_policy(
 def test_residual_of_a_large_model_is_kept_in_a_file(policy: str, in_file: bool, tmp_path: Path) -> None:
     limits = {"file_allocator": lambda size: allocate_file_backed(size, tmp_path)}
     config = {"wire_dtype": WireDtype.INT4}
-    residual = Desk(dimension=40, config=config, limits=limits, sizes=POLICY_SIZES[policy]).start(1, 2).machine.residual
+    residual = (
+        ScriptedServer(num_parameters=40, config=config, limits=limits, sizes=POLICY_SIZES[policy])
+        .start(1, 2)
+        .machine.residual
+    )
     assert residual is not None
     assert isinstance(residual.base, np.memmap) is in_file
     assert not residual.any()
 
 
 def test_buffers_are_averaged_unquantized_and_overwritten() -> None:
-    run = Cluster(3, RunConfig(density=0.2, local_steps=1, wire_dtype=WireDtype.INT8), statistics=4, seed=2)
+    run = Cluster(3, RunConfig(density=0.2, local_steps=1, wire_dtype=WireDtype.INT8), buffer_size=4, seed=2)
     run.connect_all()
     run.drain()
     for _ in range(3):
         for w in run.workers:
             w.step()
-            w.statistics = w.rng.normal(size=4).astype(np.float32)
-            w.gather()
-        sent_buffers = [w.statistics.copy() for w in run.workers]
+            w.buffers = w.rng.normal(size=4).astype(np.float32)
+            w.take_snapshot()
+        sent_buffers = [w.buffers.copy() for w in run.workers]
         for w in run.workers:
-            w.statistics = w.statistics + 7  # Buffers have no delay correction, so this change is lost.
-            run.hand_over(w)
+            w.buffers = w.buffers + 7  # Buffers have no delay correction, so this change is lost.
+            run.run_io_callbacks(w)
         run.drain()
         mean = ((sent_buffers[0] + sent_buffers[1]) + sent_buffers[2]) / np.float32(3)
         for w in run.workers:
             w.merge()
-            assert w.statistics.tobytes() == mean.tobytes()
+            assert w.buffers.tobytes() == mean.tobytes()
         run.check()
 
 
 @pytest.mark.parametrize("selection", list(SelectionKind))
 def test_odd_number_of_int4_values_is_transferred_completely(selection: SelectionKind) -> None:
     settings = {"rounds": 4, "local_steps": 2, "coordinates": 513, "wire_dtype": WireDtype.INT4}
-    run = Cluster(3, RunConfig(selection=selection, **settings), dimension=2001, statistics=3)
+    run = Cluster(3, RunConfig(selection=selection, **settings), num_parameters=2001, buffer_size=3)
     run.connect_all()
     run.run()
     run.check_end()

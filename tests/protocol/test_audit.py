@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from audit_records import Records
-from chaos_run.audit import Evidence
+from audit_records import AuditRecords
+from chaos_run.audit import RunRecords
 from cluster import Cluster
-from oracle import Book
-from random_schedules import Chaos
-from slow_link import QUICK_S
+from oracle import Oracle
+from random_schedules import RandomSchedule
+from slow_link import FAST_S
 from small_sizes import SMALL
-from unstable_links import CHANGES, DEATHS, Links, Weather
+from unstable_links import CHANGES, CHANGES_WITH_CRASHES, LinkSchedule, UnstableLinks
 
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -25,7 +25,9 @@ from loscar_core.worker import reconcile_contributions
 from loscar_core.worker.current_round import WorkerRound
 
 UPDATE_THEN_COMMIT = [fx.AsyncUpdateApplied, fx.RoundCommitted]
-MINORITIES = Chaos(cut=0.004, kill=0.01, kills=6, barely=True, statistics=(0,), final=FinalRound.NONE)
+MINORITIES = RandomSchedule(
+    cut=0.004, kill=0.01, kills=6, kill_after_minority_commit=True, buffer_sizes=(0,), final=FinalRound.NONE
+)
 
 
 def fixed_settings(seed: int) -> Cluster:
@@ -35,31 +37,31 @@ def fixed_settings(seed: int) -> Cluster:
 
 def changing_links(seed: int) -> Cluster:
     """Run a schedule with default settings, in which links slow down and recover, and streams break."""
-    return Links(CHANGES).play(seed)
+    return LinkSchedule(CHANGES).play(seed)
 
 
 def default_settings(seed: int) -> Cluster:
     """Run a schedule with default settings and changing links, in which servers die or pause."""
-    return Links(DEATHS).play(seed)
+    return LinkSchedule(CHANGES_WITH_CRASHES).play(seed)
 
 
 def large_model(seed: int) -> Cluster:
     """Run a schedule with server failures and a large model, which has range selections and several final rounds."""
-    return Links(DEATHS, SMALL).play(seed)
+    return LinkSchedule(CHANGES_WITH_CRASHES, SMALL).play(seed)
 
 
 def residual_lost(seed: int) -> Cluster:
     """Run a schedule in which the server dies after one round has sent part of a straggler's update."""
-    run = Weather(seed)
+    run = UnstableLinks(seed)
     run.change("a thin link")
-    run.until_aside()
+    run.run_until_straggler()
     while [type(e) for e in run.events if isinstance(e, fx.AsyncUpdateApplied | fx.RoundCommitted)][
         -2:
     ] != UPDATE_THEN_COMMIT:
-        run.go(QUICK_S)
+        run.run_for(FAST_S)
     run.change("the server dies")
-    run.go(25)
-    run.end_with_one_model()
+    run.run_for(25)
+    run.finish_and_check_models()
     return run
 
 
@@ -78,20 +80,20 @@ def residual_lost(seed: int) -> Cluster:
     ids=["fixed", "links", "default", "large", "residual lost"],
 )
 def test_audit_accepts_correct_schedules(run: Callable[[int], Cluster], seeds: Sequence[int]) -> None:
-    results = [Records.of(run(seed)).audited() for seed in seeds]
+    results = [AuditRecords.from_cluster(run(seed)).run_audit() for seed in seeds]
     assert [f.failures for f in results] == [[]] * len(seeds)
     assert min(f.included for f in results) > 10
     if run is fixed_settings:
         assert sum(f.committed - f.rounds for f in results) > 0, "the schedules must abandon some rounds"
     else:
-        assert sum(f.aside for f in results) > 0
+        assert sum(f.async_included for f in results) > 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sizes", [TransferSizes(), SMALL], ids=["small", "large"])
 @pytest.mark.parametrize("seed", range(100, 130))
 def test_audit_accepts_many_schedules_with_server_failures(seed: int, sizes: TransferSizes) -> None:
-    Links(DEATHS, sizes).run(seed)
+    LinkSchedule(CHANGES_WITH_CRASHES, sizes).run(seed)
 
 
 # --- Faults in the state machines ---------------------------------------------------------------------------
@@ -152,74 +154,74 @@ def test_audit_detects_a_faulty_state_machine(
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
         for method in ("read", "saved"):  # Otherwise the oracle would detect most faults before the audit.
-            patch.setattr(Book, method, lambda *_: None)
+            patch.setattr(Oracle, method, lambda *_: None)
         fault(patch)
-        records = Records.of(run(0))
-    assert text in " ".join(records.audited().failures)
+        records = AuditRecords.from_cluster(run(0))
+    assert text in " ".join(records.run_audit().failures)
 
 
 # --- Corrupt or incomplete records --------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
-def correct_records() -> Records:
-    return Records.of(residual_lost(1))
+def correct_records() -> AuditRecords:
+    return AuditRecords.from_cluster(residual_lost(1))
 
 
 @pytest.fixture
-def records(correct_records: Records) -> Records:
+def records(correct_records: AuditRecords) -> AuditRecords:
     """Return a copy of the correct records that a test may modify."""
-    evidence = correct_records.evidence
+    evidence = correct_records.run_records
     endings = [
-        replace(e, live=e.live.copy(), anchor=e.anchor.copy(), learned=e.learned.copy()) for e in evidence.endings
+        replace(e, live=e.live.copy(), anchor=e.anchor.copy(), learned=e.learned.copy()) for e in evidence.final_records
     ]
     sent = {file: list(taken) for file, taken in evidence.sent.items()}
-    return replace(correct_records, evidence=Evidence(list(evidence.events), sent, endings))
+    return replace(correct_records, run_records=RunRecords(list(evidence.events), sent, endings))
 
 
-def test_audit_detects_a_lost_step(records: Records) -> None:
-    records.evidence.endings[1].learned[7] += 0.5
-    result = records.audited()
+def test_audit_detects_a_lost_step(records: AuditRecords) -> None:
+    records.run_records.final_records[1].learned[7] += 0.5
+    result = records.run_audit()
     assert result.failures[0].startswith("w1: its books are out of balance by 0.")
     assert result.lost == 1
 
 
-def test_audit_detects_a_replica_that_differs_in_one_bit(records: Records) -> None:
-    records.evidence.endings[1].anchor.view(np.uint32)[3] ^= 1
-    assert "w1 holds another state than w0" in records.audited().failures
+def test_audit_detects_a_replica_that_differs_in_one_bit(records: AuditRecords) -> None:
+    records.run_records.final_records[1].anchor.view(np.uint32)[3] ^= 1
+    assert "w1 holds another state than w0" in records.run_audit().failures
 
 
-def test_audit_detects_a_local_model_that_differs_from_the_global_model(records: Records) -> None:
-    live = records.evidence.endings[0].live
+def test_audit_detects_a_local_model_that_differs_from_the_global_model(records: AuditRecords) -> None:
+    live = records.run_records.final_records[0].live
     live[3] = np.nextafter(np.float32(live[3]), np.float32(np.inf))
-    assert records.audited().failures[0] == "w0: its model is not the run's"
+    assert records.run_audit().failures[0] == "w0: its model is not the run's"
 
 
-def test_audit_detects_a_global_model_that_differs_from_the_replay(records: Records) -> None:
-    for ending in records.evidence.endings:
+def test_audit_detects_a_global_model_that_differs_from_the_replay(records: AuditRecords) -> None:
+    for ending in records.run_records.final_records:
         ending.anchor[0] += 1
         ending.live[0] += 1
-    assert "the replayed consensus is not the one that the workers hold" in records.audited().failures
+    assert "the replayed consensus is not the one that the workers hold" in records.run_audit().failures
 
 
-def test_audit_detects_a_gap_in_the_event_log(records: Records) -> None:
-    records.evidence.events = [e for e in records.evidence.events if (e["event"], e.get("round")) != ("round", 2)]
-    assert records.audited().failures == ["the final state does not go back to round 1 in the server's log"]
+def test_audit_detects_a_gap_in_the_event_log(records: AuditRecords) -> None:
+    records.run_records.events = [e for e in records.run_records.events if (e["event"], e.get("round")) != ("round", 2)]
+    assert records.run_audit().failures == ["the final state does not go back to round 1 in the server's log"]
 
 
-def test_audit_detects_a_contribution_that_no_worker_recorded(records: Records) -> None:
-    file = min(records.evidence.sent)
-    taken = records.evidence.sent[file].pop(2)
+def test_audit_detects_a_contribution_that_no_worker_recorded(records: AuditRecords) -> None:
+    file = min(records.run_records.sent)
+    taken = records.run_records.sent[file].pop(2)
     text = f"round {taken.plan.round} has a contribution of {taken.incarnation.hex()} that nobody took"
-    assert records.audited().failures == [text]
+    assert records.run_audit().failures == [text]
 
 
-def test_audit_detects_an_async_update_missing_from_the_event_log(records: Records) -> None:
-    number = next(i for i, e in enumerate(records.evidence.events) if e["event"] == "async-update" and e["term"] > 1)
-    del records.evidence.events[number]
-    assert records.audited().failures[0].endswith("cannot be computed from what was sent")
+def test_audit_detects_an_async_update_missing_from_the_event_log(records: AuditRecords) -> None:
+    number = next(i for i, e in enumerate(records.run_records.events) if e["event"] == "async-update" and e["term"] > 1)
+    del records.run_records.events[number]
+    assert records.run_audit().failures[0].endswith("cannot be computed from what was sent")
 
 
-def test_audit_detects_a_worker_that_did_not_finish(records: Records) -> None:
-    del records.evidence.endings[0]
-    assert "w0 did not end in order" in " ".join(records.audited().failures)
+def test_audit_detects_a_worker_that_did_not_finish(records: AuditRecords) -> None:
+    del records.run_records.final_records[0]
+    assert "w0 did not end in order" in " ".join(records.run_audit().failures)

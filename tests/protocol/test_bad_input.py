@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import cluster_of
-from scripted_server import RUN, Desk, layout
+from cluster import make_cluster
+from scripted_server import RUN_ID, ScriptedServer, layout
 from small_sizes import SMALL
 
 from loscar_core.errors import (
@@ -33,7 +33,7 @@ from loscar_core.server.phases.base import ServerPhase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "version": ({"protocol_version": 99}, VersionMismatchError, "protocol 99"),
-    "run": ({"run_id": b"x" * 16}, RunMismatchError, RUN.hex()),
+    "run": ({"run_id": b"x" * 16}, RunMismatchError, RUN_ID.hex()),
     "model": ({"layout": layout(9)}, ModelMismatchError, "w float32[8]"),
     "buffers": ({"layout": layout(8, 1)}, ModelMismatchError, "mean"),
     "frozen": ({"layout": Layout(layout(8).parameters, (), layout(9).parameters)}, ModelMismatchError, "frozen"),
@@ -49,7 +49,7 @@ HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
 @pytest.mark.parametrize("case", HELLOS)
 def test_rejected_hello_changes_nothing(case: str) -> None:
     changes, error, text = HELLOS[case]
-    server = Desk(limits={"round_timeout_s": 1e6}).start(1, 2)
+    server = ScriptedServer(limits={"round_timeout_s": 1e6}).start(1, 2)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)  # The run is now confirmed.
     server.contribute(1)
     server.contribute(2)
@@ -64,7 +64,9 @@ def test_rejected_hello_changes_nothing(case: str) -> None:
 
 
 def test_model_outside_the_size_limits_is_rejected() -> None:
-    server = Desk(limits={"max_parameters": 100}, config={"selection": SelectionKind.SWEEP, "coordinates": 10})
+    server = ScriptedServer(
+        limits={"max_parameters": 100}, config={"selection": SelectionKind.SWEEP, "coordinates": 10}
+    )
     server.hello(1, layout=layout(101))
     assert isinstance(server.error(1), RejectedError)
     server.hello(2, layout=layout(90, 11))
@@ -101,7 +103,7 @@ CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
 @pytest.mark.parametrize("case", CONTRIBUTIONS)
 def test_rejected_contribution_closes_only_its_own_stream(case: str) -> None:
     changes, error = CONTRIBUTIONS[case]
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     server.contribute(1, 3.0)
     server.send(3, replace(server.contribution(5.0), **changes))
     assert type(server.error(3)) is error
@@ -125,7 +127,7 @@ MESSAGES = {
 @pytest.mark.parametrize("case", MESSAGES)
 def test_unexpected_message_is_rejected(case: str) -> None:
     act, error = MESSAGES[case]
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     act(server)
     assert server.machine.rejection_counts == {error.__name__: 1}
     assert len(server.closed) == 1
@@ -133,7 +135,7 @@ def test_unexpected_message_is_rejected(case: str) -> None:
 
 def test_position_without_a_term_does_not_replace_an_unconfirmed_run() -> None:
     """Otherwise the server would abandon the run to recover a replica that no worker holds."""
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     server.hello(3, position=Position(0, 1))
     assert isinstance(server.error(3), MalformedMessageError)
     assert server.machine.phase is ServerPhase.RUNNING
@@ -141,16 +143,16 @@ def test_position_without_a_term_does_not_replace_an_unconfirmed_run() -> None:
 
 def test_ready_without_a_position_is_rejected_before_the_first_round() -> None:
     """Otherwise the run would wait silently for the worker."""
-    server = Desk(limits={"min_workers": 1})
+    server = ScriptedServer(limits={"min_workers": 1})
     server.hello(1)
-    server.give_model(1)
+    server.send_initial_model(1)
     server.send(1, Ready(Position()))
     assert isinstance(server.error(1), MalformedMessageError)
 
 
 @pytest.mark.parametrize("bad", ["kind", "total", "offset", "odd", "empty", "long", "nan"])
 def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -> None:
-    server = Desk(limits={"min_workers": 2})
+    server = ScriptedServer(limits={"min_workers": 2})
     server.hello(1)
     server.hello(2)
     good = SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, 8, server.vector.tobytes())
@@ -168,12 +170,12 @@ def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -
     assert isinstance(server.error(1), ProtocolError)
     assert server.machine.phase is ServerPhase.WAITING
     server.hello(3)
-    server.give_model(2)
+    server.send_initial_model(2)
     assert server.machine.phase is ServerPhase.SYNCING
 
 
 def test_identical_resent_chunks_are_ignored() -> None:
-    server = Desk(dimension=6, sizes=SMALL).start(1, 2)
+    server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
     first = server.contribution(1.0)
     chunks = [replace(first, values=first.values[:8]), replace(first, values=first.values[8:], offset=2)]
     for _ in range(3):
@@ -183,16 +185,16 @@ def test_identical_resent_chunks_are_ignored() -> None:
     for chunk in chunks:
         server.send(1, chunk)
     assert not server.closed
-    server.send(1, server.contribution(1.0, part=1))
-    server.send(1, server.contribution(1.0, part=1))
-    server.send(2, server.contribution(1.0, part=1))
+    server.send(1, server.contribution(1.0, bucket=1))
+    server.send(1, server.contribution(1.0, bucket=1))
+    server.send(2, server.contribution(1.0, bucket=1))
     assert server.round == 1
     assert server.machine.replica is not None
     np.testing.assert_array_equal(server.machine.replica.vector, server.vector + 1)
 
 
 def test_resent_chunk_with_different_bytes_is_rejected() -> None:
-    server = Desk(dimension=6, sizes=SMALL).start(1, 2)
+    server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
     server.send(1, server.contribution(1.0))
     server.send(1, server.contribution(2.0))
     assert isinstance(server.error(1), MalformedMessageError)
@@ -203,11 +205,11 @@ def test_resent_chunk_with_different_bytes_is_rejected() -> None:
 
 
 def test_empty_chunk_means_a_bucket_without_progress() -> None:
-    server = Desk(dimension=6, sizes=SMALL).start(1, 2)
+    server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
     empty = replace(server.contribution(1.0), values=b"")
     for _ in range(2):
         server.send(1, empty)  # Resending the chunk is harmless.
-    server.send(1, server.contribution(1.0, part=1))
+    server.send(1, server.contribution(1.0, bucket=1))
     server.contribute(2)
     assert server.round == 1
     assert not server.closed
@@ -227,7 +229,7 @@ def test_empty_chunk_means_a_bucket_without_progress() -> None:
     ],
 )
 def test_empty_chunk_must_be_the_only_chunk_of_its_bucket(before: bytes | None, wrong: dict[str, Any]) -> None:
-    server = Desk(dimension=6, sizes=SMALL).start(1, 2)
+    server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
     contribution = server.contribution(1.0)
     if before is not None:
         server.send(1, replace(contribution, values=before))
@@ -237,18 +239,18 @@ def test_empty_chunk_must_be_the_only_chunk_of_its_bucket(before: bytes | None, 
 
 @pytest.mark.parametrize("value", [np.inf, -1e31])
 def test_infinite_or_huge_buffer_values_are_rejected(value: float) -> None:
-    server = Desk(statistics=2).start(1, 2)
-    server.send(1, replace(server.contribution(part=1), values=np.array([0, value], np.float32).tobytes()))
+    server = ScriptedServer(buffer_size=2).start(1, 2)
+    server.send(1, replace(server.contribution(bucket=1), values=np.array([0, value], np.float32).tobytes()))
     assert isinstance(server.error(1), DivergedError)
 
 
 def test_incomplete_bucket_is_discarded_when_its_stream_is_replaced() -> None:
-    server = Desk(sizes=SMALL).start(1, 2)
+    server = ScriptedServer(sizes=SMALL).start(1, 2)
     contribution = server.contribution(1.0)
     server.send(1, replace(contribution, values=contribution.values[:4]))
     server.hello(3, "w1", term=1, position=Position(1, 0))
     server.ready(3)
-    for message in [server.contribution(1.0, part=p) for p in range(3)]:
+    for message in [server.contribution(1.0, bucket=p) for p in range(3)]:
         server.send(3, message)  # The worker resends from the beginning.
     assert 3 not in server.closed
     server.contribute(2)
@@ -256,11 +258,11 @@ def test_incomplete_bucket_is_discarded_when_its_stream_is_replaced() -> None:
 
 
 def test_worker_raises_on_nan_weights_before_sending() -> None:
-    run = cluster_of(1)
+    run = make_cluster(1)
     run.drain()
     worker = run.workers[0]
     worker.live[:] = np.nan
-    worker.gather()
+    worker.take_snapshot()
     with pytest.raises(NonFiniteError, match="nothing was sent"):
-        run.hand_over(worker)
+        run.run_io_callbacks(worker)
     assert worker.engine.contribution_log.sent == 0

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from cluster import Cluster
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.buckets import make_buckets
@@ -71,7 +71,7 @@ def test_buffer_buckets_grow_geometrically() -> None:
 
 def test_unchanged_buffers_are_sent_only_in_full_snapshots() -> None:
     """A worker that missed some rounds receives the first buffer bucket, which changes, and keeps the others."""
-    run = Cluster(2, RunConfig(seed=3, density=0.1, selection=SelectionKind.RANDOM, local_steps=1), statistics=5000)
+    run = Cluster(2, RunConfig(seed=3, density=0.1, selection=SelectionKind.RANDOM, local_steps=1), buffer_size=5000)
     run.connect_all()
     run.drain()
     state = run.machine.replica
@@ -87,12 +87,12 @@ def test_unchanged_buffers_are_sent_only_in_full_snapshots() -> None:
             for worker in run.workers:
                 if worker.stream is None:
                     continue
-                before = worker.statistics.copy()
+                before = worker.buffers.copy()
                 worker.step()
-                before[:3] = worker.statistics[:3]
-                worker.statistics = before
-                worker.gather()
-                run.hand_over(worker)
+                before[:3] = worker.buffers[:3]
+                worker.buffers = before
+                worker.take_snapshot()
+                run.run_io_callbacks(worker)
             run.drain()
 
     run_rounds(3)
@@ -114,10 +114,10 @@ def test_unchanged_buffers_are_sent_only_in_full_snapshots() -> None:
 
 
 def test_unchanged_buffer_bucket_needs_no_values() -> None:
-    server = Desk(statistics=2).start(1, 2)
+    server = ScriptedServer(buffer_size=2).start(1, 2)
     for peer in (1, 2):
         server.send(peer, server.contribution())
-        server.send(peer, replace(server.contribution(part=1), values=b""))
+        server.send(peer, replace(server.contribution(bucket=1), values=b""))
     assert server.round == 1
     assert server.machine.replica is not None
     assert server.machine.replica.buffers.tolist() == [0, 0]

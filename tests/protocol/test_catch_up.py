@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster, cluster_of
-from random_schedules import Chaos
-from scripted_server import Desk, incarnation
+from cluster import Cluster, make_cluster
+from random_schedules import RandomSchedule
+from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
@@ -28,7 +28,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 @pytest.mark.parametrize("full", [False, True])
 def test_reconnected_worker_catches_up_while_rounds_continue(full: bool) -> None:
     sizes = TransferSizes(max_partial_catch_up=0, snapshot_chunk_size=6) if full else TransferSizes()
-    run = cluster_of(2, sizes=sizes, density=0.1, selection=SelectionKind.RANDOM, local_steps=1, rounds=30, seed=3)
+    run = make_cluster(2, sizes=sizes, density=0.1, selection=SelectionKind.RANDOM, local_steps=1, rounds=30, seed=3)
     regular, lagging = run.workers
     run.run(until=lambda: regular.merged_round >= 3)
     run.cut(lagging)
@@ -52,7 +52,7 @@ def test_reconnected_worker_catches_up_while_rounds_continue(full: bool) -> None
 def test_rounds_committed_during_a_transfer_are_applied_to_the_snapshot() -> None:
     config, sizes = RunConfig(density=0.4, local_steps=1), TransferSizes(snapshot_chunk_size=5)
     for commits in range(1, 9):
-        run = Cluster(1, config, statistics=7, seed=commits, sizes=sizes)
+        run = Cluster(1, config, buffer_size=7, seed=commits, sizes=sizes)
         run.connect_all()
         regular = run.workers[0]
         run.run(until=lambda worker=regular: worker.merged_round >= 2)
@@ -68,7 +68,7 @@ def test_rounds_committed_during_a_transfer_are_applied_to_the_snapshot() -> Non
                 run.deliver_up(regular)
                 run.deliver_down(regular)
                 run.train(regular)
-                run.hand_over(regular)
+                run.run_io_callbacks(regular)
         run.drain(joiner)
         assert joiner.engine.anchor.position == run.machine.replica.position  # type: ignore[union-attr]
         assert len(joiner.engine.anchor.history.last(100)) >= commits
@@ -78,8 +78,8 @@ def test_rounds_committed_during_a_transfer_are_applied_to_the_snapshot() -> Non
 def test_joining_worker_gets_no_aggregates_for_coordinates_not_yet_transferred() -> None:
     """These aggregates would take bandwidth from the snapshot transfer."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 8}
-    server = Desk(
-        dimension=1 << 12, config=config, sizes=TransferSizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)
+    server = ScriptedServer(
+        num_parameters=1 << 12, config=config, sizes=TransferSizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)
     ).start(1)
     server.contribute(1)
     server.hello(2)
@@ -88,11 +88,11 @@ def test_joining_worker_gets_no_aggregates_for_coordinates_not_yet_transferred()
         server.contribute(1)
         for peer in (1, 2, 3):
             server.drained(peer)
-    received = sum(len(aggregate.values) for aggregate in server.got(2, AggregateChunk))
-    total_bytes = 4 * 512 * len(server.got(2, Commit))
+    received = sum(len(aggregate.values) for aggregate in server.received(2, AggregateChunk))
+    total_bytes = 4 * 512 * len(server.received(2, Commit))
     assert received / total_bytes == pytest.approx(0.5, abs=0.1)
     assert all(
-        a is b for a, b in zip(server.got(2, AggregateChunk), server.got(3, AggregateChunk), strict=True)
+        a is b for a, b in zip(server.received(2, AggregateChunk), server.received(3, AggregateChunk), strict=True)
     )  # Each chunk is encoded only once.
 
 
@@ -105,9 +105,9 @@ def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
         max_bucket_size=16, min_bucket_size=16, alignment=16, snapshot_chunk_size=8, max_snapshot_growth=1
     )
     config = {"selection": selection, "density": 1 / 4}
-    server = Desk(dimension=256, statistics=3, config=config, sizes=sizes)
+    server = ScriptedServer(num_parameters=256, buffer_size=3, config=config, sizes=sizes)
     regular, joiner = (
-        WorkerStateMachine(name, incarnation(name), server.layout, server.vector.copy(), server.statistics, sizes=sizes)
+        WorkerStateMachine(name, incarnation(name), server.layout, server.vector.copy(), server.buffers, sizes=sizes)
         for name in "ab"
     )
     waiting: list[Contribution] = []
@@ -148,11 +148,9 @@ def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
 
 def test_aggregate_for_transferred_coordinates_must_have_values() -> None:
     config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, TransferSizes(snapshot_chunk_size=5)
-    server = Desk(config=config, sizes=sizes).start(1)
+    server = ScriptedServer(config=config, sizes=sizes).start(1)
     server.contribute(1)
-    engine = WorkerStateMachine(
-        "b", incarnation("b"), server.layout, server.vector.copy(), server.statistics, sizes=sizes
-    )
+    engine = WorkerStateMachine("b", incarnation("b"), server.layout, server.vector.copy(), server.buffers, sizes=sizes)
     server.send(2, engine.make_hello())
     server.contribute(1)
     *before, aggregate, commit, _ = server.sent[2]  # The last message is the roster.
@@ -165,7 +163,7 @@ def test_aggregate_for_transferred_coordinates_must_have_values() -> None:
 
 
 def test_queued_catch_up_update_is_not_changed_by_later_rounds() -> None:
-    run = cluster_of(2, density=1.0, local_steps=3)
+    run = make_cluster(2, density=1.0, local_steps=3)
     run.run(until=lambda: run.workers[0].merged_round >= 2)
     lagging, regular = run.workers
     run.cut(lagging)
@@ -177,15 +175,15 @@ def test_queued_catch_up_update_is_not_changed_by_later_rounds() -> None:
     kept = waiting.values[0].clone()
     for _ in range(3):
         if regular.open is not None:
-            regular.gather()
-        run.hand_over(regular)
+            regular.take_snapshot()
+        run.run_io_callbacks(regular)
         run.drain()
     assert waiting.values[0].equal(kept)
     run.check()
 
 
 def test_absence_longer_than_the_history_requires_a_full_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = cluster_of(2, density=0.05, selection=SelectionKind.RANDOM, local_steps=0, overlap_steps=1, rounds=400)
+    run = make_cluster(2, density=0.05, selection=SelectionKind.RANDOM, local_steps=0, overlap_steps=1, rounds=400)
     lagging, regular = run.workers
     run.run(until=lambda: lagging.merged_round >= 2)
     run.cut(lagging)
@@ -199,7 +197,7 @@ def test_absence_longer_than_the_history_requires_a_full_snapshot(monkeypatch: p
 
 
 def test_repeatedly_interrupted_catch_up_completes() -> None:
-    run = cluster_of(
+    run = make_cluster(
         2, sizes=TransferSizes(snapshot_chunk_size=5, max_partial_catch_up=0), density=0.3, local_steps=1, rounds=20
     )
     lagging, regular = run.workers
@@ -231,7 +229,7 @@ def test_worker_beyond_the_backlog_limit_gets_a_catch_up_instead_of_aggregates()
     run.run(until=lambda: slow.merged_round >= 1)
     slow.speed = slow.link = 0.0
     while regular.merged_round < 8:
-        for act in run.deliver_up, run.deliver_down, run.train, run.hand_over:
+        for act in run.deliver_up, run.deliver_down, run.train, run.run_io_callbacks:
             act(regular)
         run.tick(0.1)
     member = next(m for m in run.machine.members.by_peer.values() if m.name == "w1")
@@ -244,7 +242,7 @@ def test_worker_beyond_the_backlog_limit_gets_a_catch_up_instead_of_aggregates()
     run.connect(joiner)
     run.drain(joiner, regular)
     while regular.merged_round < 10:
-        for act in run.deliver_up, run.deliver_down, run.train, run.hand_over:
+        for act in run.deliver_up, run.deliver_down, run.train, run.run_io_callbacks:
             act(regular)
         run.tick(0.1)
     run.drain(slow)
@@ -272,7 +270,7 @@ def test_abandoned_snapshot_transfer_is_restarted() -> None:
     run.deliver_up(joiner)
     run.transmit(joiner, 100)
     while regular.merged_round < 8:
-        for act in run.deliver_up, run.deliver_down, run.train, run.hand_over:
+        for act in run.deliver_up, run.deliver_down, run.train, run.run_io_callbacks:
             act(regular)
     member = next(m for m in run.machine.members.by_peer.values() if m.name == "joiner")
     assert not member.is_streaming
@@ -286,7 +284,9 @@ def test_abandoned_snapshot_transfer_is_restarted() -> None:
 @pytest.mark.parametrize("bytes_per_round", [14_000, 40_000, 400_000])
 def test_worker_on_a_slow_link_completes_its_catch_up(bytes_per_round: int) -> None:
     """A chunk of the default size would occupy the link for up to twenty rounds, each of which adds 8 kB."""
-    server = Desk(dimension=200_000, config={"density": 0.01, "selection": SelectionKind.SWEEP}).start(1, 2)
+    server = ScriptedServer(num_parameters=200_000, config={"density": 0.01, "selection": SelectionKind.SWEEP}).start(
+        1, 2
+    )
     for peer in (1, 2):
         server.contribute(peer)
     server.hello(3, "late")
@@ -331,8 +331,8 @@ def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer
     run = Cluster(
         2,
         RunConfig(seed=3, density=0.1, local_steps=1, overlap_steps=1, rounds=30, selection=SelectionKind.RANDOM),
-        dimension=40,
-        statistics=buffer_size,
+        num_parameters=40,
+        buffer_size=buffer_size,
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
         sizes=TransferSizes(snapshot_chunk_size=5, max_snapshot_growth=1),
     )
@@ -343,7 +343,7 @@ def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer
     def run_rounds(count: int) -> None:
         goal = regular.merged_round + count
         while regular.merged_round < goal:
-            for act in (run.deliver_up, run.deliver_down, run.train, run.hand_over):
+            for act in (run.deliver_up, run.deliver_down, run.train, run.run_io_callbacks):
                 act(regular)
             run.pass_time(0.001)
 
@@ -382,7 +382,9 @@ def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer
 def test_snapshot_transfers_resume_in_random_schedules(kill: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transfers of many small chunks break or fall behind at any point, while rounds continue and servers die."""
     sizes = TransferSizes(snapshot_chunk_size=4, min_snapshot_chunk_size=2)
-    chaos = Chaos(cut=0.01, cuts=30, kill=kill, joiners=3, backlog=3, density=(0.05, 0.1), rounds=20, sizes=sizes)
+    chaos = RandomSchedule(
+        cut=0.01, cuts=30, kill=kill, joiners=3, backlog=3, density=(0.05, 0.1), rounds=20, sizes=sizes
+    )
     resumed = 0
     resume_transfer = server_feeds.resume_transfer
 
@@ -401,11 +403,11 @@ def test_snapshot_transfers_resume_in_random_schedules(kill: float, monkeypatch:
 # --- Very large models --------------------------------------------------------------------------------------
 
 
-def server_with_loading_worker() -> Desk:
+def server_with_loading_worker() -> ScriptedServer:
     """Return a server whose peer 2 has received a very large model and is unresponsive while it loads the model."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 32, "wire_dtype": WireDtype.INT8}
-    server = Desk(
-        dimension=1 << 14,
+    server = ScriptedServer(
+        num_parameters=1 << 14,
         config=config,
         limits={"worker_timeout_s": 15.0},
         sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),
@@ -423,7 +425,7 @@ def test_worker_loading_a_very_large_model_gets_a_larger_bounded_backlog() -> No
         server.contribute(1)
         server.drained(1)
         assert server.round < 100
-    queued = sum(len(aggregate.values) for aggregate in server.got(2, AggregateChunk))
+    queued = sum(len(aggregate.values) for aggregate in server.received(2, AggregateChunk))
     assert queued == pytest.approx(server.vector.nbytes / 8, rel=0.1)
 
 

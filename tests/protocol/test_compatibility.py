@@ -65,7 +65,7 @@ class RecordingCluster(Cluster):
             aggregation=Aggregation.MEAN,  # CPUs differ in the last bit of a norm.
             local_steps=2,
         )
-        super().__init__(2, config, statistics=3)
+        super().__init__(2, config, buffer_size=3)
         self.transcript: list[str] = []
         for i, worker in enumerate(self.workers):
             worker.live = worker.engine.anchor.vector[:] = np.arange(self.layout.num_parameters, dtype=np.float32)
@@ -109,7 +109,7 @@ def conversation(selection: SelectionKind) -> str:
     run.connect(run.workers[1])
     run.run_until_round(7)
     run.drain()
-    return "\n".join([*run.transcript, *(str(zlib.crc32(w.settled(run.twin))) for w in run.workers)])
+    return "\n".join([*run.transcript, *(str(zlib.crc32(w.merged_parameters(run.scratch_model))) for w in run.workers)])
 
 
 def selections() -> list[int]:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from cluster import Cluster
 from recovery_scenarios import RecoveryScenario, replica_report, server_after_rounds
-from scripted_server import Desk, incarnation
+from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, RejectedError, RoundMismatchError
@@ -119,11 +119,11 @@ def test_abandoned_server_with_standbys_steps_down_only_for_a_majority() -> None
 
 
 def test_implausibly_high_term_is_rejected_before_the_run_starts() -> None:
-    server = Desk()
+    server = ScriptedServer()
     server.hello(9, "stranger", term=1 << 61)
     assert isinstance(server.error(9), RoundMismatchError)
     server.start(1, 2)
-    assert server.got(1, Welcome)[-1].term == 1
+    assert server.received(1, Welcome)[-1].term == 1
 
 
 @pytest.mark.parametrize("extra_rounds", [0, 1])

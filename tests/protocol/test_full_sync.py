@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 from small_sizes import SMALL
 
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import SelectionKind
 
 
-def commit_rounds(server: Desk, rounds: int) -> list[RoundKind]:
+def commit_rounds(server: ScriptedServer, rounds: int) -> list[RoundKind]:
     """Commit `rounds` rounds with contributions from both workers, and return their kinds."""
     kinds = []
     for _ in range(rounds):
@@ -24,9 +24,9 @@ def commit_rounds(server: Desk, rounds: int) -> list[RoundKind]:
     return kinds
 
 
-def sparse_server(fraction: float, eval_every: int = 0, **limits: float) -> Desk:
+def sparse_server(fraction: float, eval_every: int = 0, **limits: float) -> ScriptedServer:
     config = {"selection": SelectionKind.SWEEP, "density": 0.25, "eval_every": eval_every}
-    return Desk(config=config, limits={"full_sync_fraction": fraction, **limits}).start(1, 2)
+    return ScriptedServer(config=config, limits={"full_sync_fraction": fraction, **limits}).start(1, 2)
 
 
 @pytest.mark.parametrize(("fraction", "period"), [(0.5, 5), (0.2, 17)])
@@ -53,7 +53,9 @@ def test_fraction_zero_disables_full_syncs() -> None:
 def test_full_sync_of_a_large_model_takes_several_rounds() -> None:
     """The rounds are consecutive, and their ranges cover the model."""
     config = {"selection": None, "density": 0.1}
-    server = Desk(dimension=40, config=config, sizes=SMALL, limits={"full_sync_fraction": 0.5}).start(1, 2)
+    server = ScriptedServer(num_parameters=40, config=config, sizes=SMALL, limits={"full_sync_fraction": 0.5}).start(
+        1, 2
+    )
     kinds = commit_rounds(server, 60)
     first = kinds.index(RoundKind.FULL_SYNC)
     assert kinds[first : first + 7] == [RoundKind.FULL_SYNC] * 6 + [RoundKind.TRAIN]

@@ -21,9 +21,9 @@ import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from mutations import disturb
+from mutations import mutate_field
 from processes import DEADLINE_S, Processes, Server
-from raw_client import HandWorker, Outcome, RawStream, engine_of
+from raw_client import ManualWorker, RawStream, RoundOutcome, make_engine
 
 from loscar_core.errors import LoscarError, all_errors
 from loscar_core.protocol.config import RunConfig
@@ -78,7 +78,7 @@ class Target:
 
     server: Server
     channel: grpc.Channel
-    honest: HandWorker
+    honest: ManualWorker
     num_clients: int = 0
     rejected: int = 0
     undisturbed: int = 0
@@ -93,7 +93,7 @@ class Target:
 
     def honest_round(self) -> None:
         """Run a round of the honest worker. If no client took part, check that the update is exact."""
-        outcome: Outcome = self.honest.round(1.0)
+        outcome: RoundOutcome = self.honest.round(1.0)
         assert outcome.members <= 2
         own_bitmap = encode_bitmap([self.honest.engine.slot], self.honest.engine.slot + 1)
         if outcome.included == [own_bitmap] or outcome.included == [own_bitmap.ljust(len(outcome.included[0]), b"\0")]:
@@ -122,7 +122,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
             grpc.insecure_channel(server.address, options) as channel,
             RawStream(channel, TOKEN, 4 * DEADLINE_S) as stream,
         ):
-            target = Target(server, channel, HandWorker(stream, engine_of("honest", DIMENSION)))
+            target = Target(server, channel, ManualWorker(stream, make_engine("honest", DIMENSION)))
             target.honest_round()
             yield target
         assert server.popen.poll() is None, server.err
@@ -137,7 +137,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 def valid_messages(target: Target) -> dict[str, WorkerMessage]:
     """Return one currently valid message of each kind. Contributions are all zeros."""
     # An incarnation of zeros belongs to no worker.
-    engine = engine_of(f"stranger {target.num_clients}", DIMENSION, (target.num_clients + 1).to_bytes(16, "little"))
+    engine = make_engine(f"stranger {target.num_clients}", DIMENSION, (target.num_clients + 1).to_bytes(16, "little"))
     opened = target.honest.wait_open()
     position = target.honest.engine.anchor.position
     checksum = opened.plan.checksum(target.honest.engine.config.seed, DIMENSION)  # type: ignore[union-attr]
@@ -188,7 +188,7 @@ def encode_mutated(message: WorkerMessage, mutation: str, seed: int) -> bytes:
     if mutation == "a field":
         parsed = pb.WorkerMessage.FromString(data)
         for _ in range(rng.choice((1, 1, 2))):
-            disturb(parsed, rng)
+            mutate_field(parsed, rng)
         return parsed.SerializeToString()
     if mutation == "bytes":
         broken = bytearray(data)
@@ -375,7 +375,7 @@ def test_unmutated_messages_are_accepted_after_a_hello(target: Target) -> None:
 
 def test_status_command_lists_rejected_clients(target: Target, processes: Processes) -> None:
     with RawStream(target.channel, TOKEN) as stream:
-        stream.send(engine_of("clumsy", DIMENSION).make_hello())
+        stream.send(make_engine("clumsy", DIMENSION).make_hello())
         stream.send(b"\xff")
         stream.half_close()
         target.check_status(*stream.status())

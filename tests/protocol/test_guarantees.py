@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 import torch
-from audit_records import Records
+from audit_records import AuditRecords
 from rules import no_inclusion
 from small_sizes import POLICY_SIZES
 from torch.nn.utils import parameters_to_vector
-from unstable_links import Weather
+from unstable_links import UnstableLinks
 
 from loscar._runner.trainer import Trainer
 from loscar._sync import communicator, model_sync
@@ -124,16 +124,16 @@ def server_crash_loses_no_contributions(seed: int) -> None:
 
 def run_with_faults(seed: int, changes: list[str]) -> None:
     """Inject the faults in `changes`, and audit that the final model contains all progress exactly once."""
-    run = Weather(seed, sizes=SIZES)
+    run = UnstableLinks(seed, sizes=SIZES)
     for change in changes:
-        run.go(1)
-        for _ in range(run.draw.randrange(100)):
+        run.run_for(1)
+        for _ in range(run.link_rng.randrange(100)):
             run.step()  # Put messages in flight.
         run.change(change)
-        run.go(0.5)
-        run.come_back()
-    run.end_with_one_model()
-    assert Records.of(run).audited().failures == []
+        run.run_for(0.5)
+        run.reconnect_all()
+    run.finish_and_check_models()
+    assert AuditRecords.from_cluster(run).run_audit().failures == []
 
 
 def all_workers_hold_the_same_model(seed: int) -> None:
@@ -254,6 +254,6 @@ def test_guarantee_holds_under_the_memory_policy(
 
 def test_simulations_use_the_defaults_of_loscar_run() -> None:
     defaults = options.read_run_config(build_parser().parse_args(["run"]))
-    schedule, simulation = Weather(0), make_plan(0, 1, "20s", "1", LINK)
+    schedule, simulation = UnstableLinks(0), make_plan(0, 1, "20s", "1", LINK)
     assert replace(schedule.config, seed=defaults.seed) == defaults
     assert replace(simulation.config, duration_s=None) == defaults

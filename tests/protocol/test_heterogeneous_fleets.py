@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any
 
 import pytest
-from fleets import LINK, STEP_S, THIN_LINK, Imitation, Run
+from fleets import LINK, SLOW_LINK, STEP_S, FaultyFleet, Imitation
 
 from benchmarks._fleet import Fleet
 from loscar_core.errors import DivergedError
@@ -23,7 +23,7 @@ task = cache(Imitation)
 
 @cache
 def loss_alone(optimizer: str = "sgd", *, batch_norm: bool = False) -> float:
-    return Run(task(optimizer, batch_norm=batch_norm), [1]).loss()
+    return FaultyFleet(task(optimizer, batch_norm=batch_norm), [1]).loss()
 
 
 # --- slow and idle workers ----------------------------------------------------------------------------------
@@ -41,13 +41,13 @@ FLEETS = {
 @pytest.mark.parametrize("optimizer", ["sgd", pytest.param("adam", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("fleet", FLEETS)
 def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: str, optimizer: str) -> None:
-    run = Run(task(optimizer), FLEETS[fleet])
+    run = FaultyFleet(task(optimizer), FLEETS[fleet])
     assert run.loss() <= 1.01 * loss_alone(optimizer)
     assert not run.logged(ALARM)
 
 
 def test_plain_mean_is_diluted_by_a_slow_worker_and_logs_a_warning() -> None:
-    run = Run(task(), [1, 0.1], config={"aggregation": Aggregation.MEAN})
+    run = FaultyFleet(task(), [1, 0.1], config={"aggregation": Aggregation.MEAN})
     assert run.loss() > 1.2 * loss_alone()
     [line] = run.logged("worker w1 takes")
     assert "slows down learning" in line
@@ -56,12 +56,12 @@ def test_plain_mean_is_diluted_by_a_slow_worker_and_logs_a_warning() -> None:
 @pytest.mark.slow
 def test_top_k_updates_are_weighted_by_work_too() -> None:
     config = {"selection": SelectionKind.TOPK}
-    assert Run(task(), [1, 0.1], config=config).loss() <= 1.03 * Run(task(), [1], config=config).loss()
+    assert FaultyFleet(task(), [1, 0.1], config=config).loss() <= 1.03 * FaultyFleet(task(), [1], config=config).loss()
 
 
 def test_batch_norm_statistics_reach_the_global_model_when_every_step_ends_with_a_merge() -> None:
     """Only 51 of the 300 batches arrived when a merge overwrote the buffers before they were sent."""
-    run = Run(
+    run = FaultyFleet(
         task(batch_norm=True),
         [1, 0.1],
         link="rtt=60ms",
@@ -72,13 +72,13 @@ def test_batch_norm_statistics_reach_the_global_model_when_every_step_ends_with_
 
 
 def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:
-    run = Run(task(), [1, 0.1], link=f"{LINK};{THIN_LINK}")
+    run = FaultyFleet(task(), [1, 0.1], link=f"{LINK};{SLOW_LINK}")
     assert run.loss() <= 1.01 * loss_alone()
     assert run.logged("worker w1 is a straggler")
 
 
 def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None:
-    run = Run(task(), Fleet((1, 1), pause=(0.3, 10.0)))
+    run = FaultyFleet(task(), Fleet((1, 1), pause=(0.3, 10.0)))
     result = run.run()
     assert result.virtual_seconds < 300 * STEP_S + 3
     assert run.logged("the final model lacks the last progress of worker w1: it has taken no steps recently")
@@ -88,7 +88,7 @@ def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None
 @pytest.mark.slow
 def test_equal_weights_are_better_when_the_slow_worker_has_other_classes() -> None:
     adaptive, equal = (
-        Run(task("adam"), [1, 0.25], partition="by-label", config={"aggregation": aggregation}).loss()
+        FaultyFleet(task("adam"), [1, 0.25], partition="by-label", config={"aggregation": aggregation}).loss()
         for aggregation in (Aggregation.ADAPTIVE, Aggregation.EQUAL)
     )
     assert equal < adaptive
@@ -99,7 +99,7 @@ def test_many_workers_with_momentum_and_different_data_are_not_worse_than_the_me
     aggressive = Imitation()
     aggressive.configure(lr=0.1)
     adaptive, mean = (
-        Run(
+        FaultyFleet(
             aggressive, [1] * 32, steps=150, partition="by-label", separate_steps=False, config={"aggregation": rule}
         ).loss()
         for rule in (None, Aggregation.MEAN)
@@ -133,7 +133,7 @@ def creeping(index: int, progress: float) -> float:
     [
         (burst, [1, 1], LINK),
         (burst, [1, 0.25], LINK),
-        (burst, [1, 1], f"{THIN_LINK};{LINK}"),
+        (burst, [1, 1], f"{SLOW_LINK};{LINK}"),
         (lasting, [1, 0.25], LINK),
         (lasting, [0.25, 1], LINK),
         (from_the_start, [1, 1], LINK),
@@ -145,41 +145,45 @@ def test_a_diverging_worker_is_named_and_does_not_ruin_the_model(
     fault: LrFactor, speeds: list[float], link: str
 ) -> None:
     """The bound allows for the steps that the faulty worker no longer contributes."""
-    run = Run(task(), speeds, link=link, lr_factor=fault)
+    run = FaultyFleet(task(), speeds, link=link, lr_factor=fault)
     assert run.loss() <= 1.15 * loss_alone()
     assert {line.split()[1] for line in run.logged(ALARM)} == {"w0"}
     assert set(run.errors) <= {0}
 
 
 def test_without_the_guard_the_same_burst_ruins_the_model() -> None:
-    run = Run(task(), [1, 1], lr_factor=burst, limits=ServerLimits(2, divergence_factor=float("inf")))
+    run = FaultyFleet(task(), [1, 1], lr_factor=burst, limits=ServerLimits(2, divergence_factor=float("inf")))
     assert run.loss() > 1.5 * loss_alone()
 
 
 @pytest.mark.parametrize("config", [{}, {"aggregation": Aggregation.MEAN}, {"selection": SelectionKind.TOPK}], ids=str)
 @pytest.mark.slow
 def test_a_worker_recovers_after_a_burst_and_counts_again(config: dict[str, Any]) -> None:
-    run = Run(task(), [1, 1], lr_factor=burst, config=config)
+    run = FaultyFleet(task(), [1, 1], lr_factor=burst, config=config)
     assert run.loss() <= 1.1 * loss_alone()
     assert run.logged("worker w0 has recovered")
     assert not run.errors
 
 
 def test_a_worker_that_does_not_recover_ends_with_an_error_and_is_not_awaited() -> None:
-    run = Run(task("adam"), [1, 1], steps=500, lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.2 else 1)
+    run = FaultyFleet(
+        task("adam"), [1, 1], steps=500, lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.2 else 1
+    )
     assert run.run().virtual_seconds < 500 * STEP_S + 3
     assert type(run.errors[0]) is DivergedError
     assert "worker w0 has diverged" in str(run.errors[0])
 
 
 def test_the_buffers_of_a_diverging_worker_are_left_out() -> None:
-    run = Run(task(batch_norm=True), [1, 1], lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.9 else 1)
+    run = FaultyFleet(
+        task(batch_norm=True), [1, 1], lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.9 else 1
+    )
     assert run.loss() <= 1.05 * loss_alone(batch_norm=True)
 
 
 @pytest.mark.slow
 def test_a_worker_with_a_tiny_learning_rate_does_not_get_the_healthy_one_expelled() -> None:
-    run = Run(task(), [1, 1], steps=400, lr_factor=lambda index, _: 1e-4 if index else 1)
+    run = FaultyFleet(task(), [1, 1], steps=400, lr_factor=lambda index, _: 1e-4 if index else 1)
     assert run.loss() < 1.0
     assert not run.errors
 
@@ -203,6 +207,6 @@ HEALTHY: dict[str, tuple[list[float], dict[str, Any]]] = {
 @pytest.mark.parametrize("case", HEALTHY)
 def test_healthy_runs_do_not_trigger_the_guard(case: str) -> None:
     speeds, settings = HEALTHY[case]
-    run = Run(task(), speeds, **settings)
+    run = FaultyFleet(task(), speeds, **settings)
     run.run()
     assert not run.logged(ALARM)

@@ -7,7 +7,7 @@ import pytest
 from cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 from sim_worker import SimWorker
 
 from loscar_core.errors import ConfigError
@@ -80,7 +80,7 @@ def test_table_without_evictions_knows_every_outcome() -> None:
 
 
 def test_hello_with_the_reserved_incarnation_is_rejected() -> None:
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1, incarnation=EVICTED_ENTRIES_KEY)
     assert isinstance(server.error(1), ConfigError)
 
@@ -99,7 +99,7 @@ def cluster_of(n: int) -> Cluster:
     limits = ServerLimits(
         min_workers=n, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
     )
-    cluster = Cluster(n, config, limits=limits, booked=False)
+    cluster = Cluster(n, config, limits=limits, with_oracle=False)
     cluster.connect_all()
     return cluster
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from cluster import Cluster, SimWorker
 from recovery_scenarios import RecoveryScenario, replica_report
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 from worker_checkpoints import accounted_progress, resume_worker, save_worker
 
 from loscar_core.errors import RejectedError
@@ -103,7 +103,7 @@ def test_minority_resumes_only_from_the_position_that_the_operator_names() -> No
 HAS_OTHER_SERVERS = {"other_servers": True}
 
 
-def probe_other_servers(server: Desk, *peers: int) -> Desk:
+def probe_other_servers(server: ScriptedServer, *peers: int) -> ScriptedServer:
     """Send each worker's first hello, which the server rejects so that the worker probes its other addresses."""
     for peer in peers:
         server.hello(100 + peer, f"w{peer}", **HAS_OTHER_SERVERS)
@@ -113,7 +113,7 @@ def probe_other_servers(server: Desk, *peers: int) -> Desk:
 @pytest.mark.parametrize("stopping", [False, True])
 def test_server_without_a_quorum_commits_no_round(stopping: bool) -> None:
     """The other workers may be continuing on a standby. A stop request does not change that."""
-    server = probe_other_servers(Desk(), 1, 2, 3).start(1, 2, 3, **HAS_OTHER_SERVERS)
+    server = probe_other_servers(ScriptedServer(), 1, 2, 3).start(1, 2, 3, **HAS_OTHER_SERVERS)
     for peer in (1, 2, 3):
         server.contribute(peer)
     server.drop(2)
@@ -135,7 +135,7 @@ def test_server_without_a_quorum_commits_no_round(stopping: bool) -> None:
 
 
 def test_run_does_not_start_at_a_fallback_address() -> None:
-    server = Desk()
+    server = ScriptedServer()
     for peer in (1, 2):
         server.hello(peer, "w", other_servers=True, further_address=True)
         assert isinstance(server.error(peer), RejectedError)
@@ -144,7 +144,7 @@ def test_run_does_not_start_at_a_fallback_address() -> None:
 
 
 def test_first_worker_probes_other_servers_before_a_run_starts() -> None:
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1, "first", **HAS_OTHER_SERVERS)
     assert isinstance(server.error(1), RejectedError)
     server.hello(2, "first", **HAS_OTHER_SERVERS)
@@ -153,7 +153,7 @@ def test_first_worker_probes_other_servers_before_a_run_starts() -> None:
 
 
 def test_workers_that_leave_gracefully_do_not_count_towards_the_quorum() -> None:
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     for peer in (1, 2, 3):
         server.contribute(peer)
     for peer in (2, 3):
@@ -191,12 +191,12 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
         run.drain(alone)
     assert run.machine.term == 2
     while alone.engine.anchor.position.round < rounds:
-        for act in (run.deliver_up, run.deliver_down, run.train, run.hand_over):
+        for act in (run.deliver_up, run.deliver_down, run.train, run.run_io_callbacks):
             act(alone)
         run.pass_time(0.001)
     lives = [alone]
     if restarted:
-        run.watchful = False  # The oracle does not know that the log continues that of another incarnation.
+        run.check_continuously = False  # The oracle does not know that the log continues that of another incarnation.
         alone = resume_worker(run, alone, save_worker(alone))
         lives.append(alone)
     for _ in range(20):
@@ -218,7 +218,7 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
 def test_majority_is_not_disconnected_while_recovery_completes(ready_at_once: bool) -> None:
     """Late workers or a large snapshot may take longer than a server without a quorum keeps its workers."""
     run = RecoveryScenario(1, 2, 3)
-    run.server = server = Desk(limits={"start_delay_s": 100.0, "recovery_timeout_s": 60.0})
+    run.server = server = ScriptedServer(limits={"start_delay_s": 100.0, "recovery_timeout_s": 60.0})
     for peer in (1, 2):
         server.hello(peer, f"w{peer}", **run.report, **HAS_OTHER_SERVERS)
     run.send_snapshot(1, run.state.vector)

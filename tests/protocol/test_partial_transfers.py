@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from cluster import cluster_of
+from cluster import make_cluster
 from recovery_scenarios import replica_report
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
@@ -17,10 +17,10 @@ from loscar_core.selection.selectors import SelectionKind
 
 
 def test_worker_does_not_report_the_checksum_of_a_partly_overwritten_model() -> None:
-    run = cluster_of(2, sizes=TransferSizes(snapshot_chunk_size=20, max_snapshot_growth=1), density=0.2)
+    run = make_cluster(2, sizes=TransferSizes(snapshot_chunk_size=20, max_snapshot_growth=1), density=0.2)
     other = run.workers[1]
     other.live = other.live + 1
-    other.engine.anchor = type(other.engine.anchor).initial(other.live.copy(), other.statistics)
+    other.engine.anchor = type(other.engine.anchor).initial(other.live.copy(), other.buffers)
     initial_checksum = other.engine.make_hello().vector_checksum
     run.connect_all()
     run.run(
@@ -43,7 +43,7 @@ def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
     kind: RoundKind, selection: SelectionKind
 ) -> None:
     """No worker is rejected for reporting such rounds, because all workers might report them."""
-    old = Desk(dimension=100).start(1, 2, 3)
+    old = ScriptedServer(num_parameters=100).start(1, 2, 3)
     for _ in range(5):
         for peer in (1, 2, 3):
             old.contribute(peer)
@@ -54,7 +54,7 @@ def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
     plan = replace(last.plan, kind=kind, selection=selection, count=1)
     forged = {"recent_rounds": (*before, replace(last, plan=plan))}
     report = replica_report(old) | {"vector_checksum": state_checksum(state.vector, state.buffers)} | forged
-    new = Desk(dimension=100)
+    new = ScriptedServer(num_parameters=100)
     for peer in (1, 2, 3):
         new.hello(peer, **report)
     donor = next(peer for peer in (1, 2, 3) if new.last(peer, SnapshotRequest))

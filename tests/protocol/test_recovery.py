@@ -5,34 +5,38 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from random_schedules import DEFAULTS, Chaos
-from rules import BARELY, MISTAKES, RESTARTS, RULES, TRAITORS
+from random_schedules import DEFAULTS, RandomSchedule
+from rules import ATTACKERS, MINORITY_COMMITS, RESTARTS, RULES, TRAINING_MUTATIONS
 from small_sizes import SMALL
-from unstable_links import Links
+from unstable_links import LinkSchedule
 
 from loscar_core.errors import LoscarError
 from loscar_core.selection.selectors import SelectionKind
 
 DEATHS = {
     "default settings": replace(DEFAULTS, kill=0.001, crash=0.0005, saves=0.003),
-    "kills": Chaos(cut=0.004, kill=0.0012, kills=6),
-    "kills after rounds that few have heard of": BARELY,
-    "kills and crashes": Chaos(cut=0.003, kill=0.001, crash=0.001, kills=4),
-    "stale servers": Chaos(cut=0.004, kill=0.0012, kills=6, zombies=True),
-    "standby": Chaos(cut=0.003, kill=0.001, kills=4, standby=True),
-    "stale servers and a standby": Chaos(cut=0.003, kill=0.001, kills=4, standby=True, zombies=True),
-    "most workers are restarted": Chaos(cut=0.003, kill=0.001, kills=4, standby=True, zombies=True, restarts=0.002),
+    "kills": RandomSchedule(cut=0.004, kill=0.0012, kills=6),
+    "kills after rounds that few have heard of": MINORITY_COMMITS,
+    "kills and crashes": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, kills=4),
+    "stale servers": RandomSchedule(cut=0.004, kill=0.0012, kills=6, zombies=True),
+    "standby": RandomSchedule(cut=0.003, kill=0.001, kills=4, standby=True),
+    "stale servers and a standby": RandomSchedule(cut=0.003, kill=0.001, kills=4, standby=True, zombies=True),
+    "most workers are restarted": RandomSchedule(
+        cut=0.003, kill=0.001, kills=4, standby=True, zombies=True, restarts=0.002
+    ),
     "most are restarted after a move": RESTARTS,
-    "resumed from disks": Chaos(cut=0.003, kill=0.001, crash=0.001, saves=0.003),
-    "disks at two addresses": Chaos(cut=0.003, kill=0.001, kills=4, saves=0.003, standby=True, zombies=True),
-    "replays": Chaos(cut=0.004, kill=0.001, replays=0.01),
-    "clock jumps": Chaos(cut=0.002, kill=0.0005, jumps=0.001, deadlines=True),
-    "deadlines and kills": Chaos(cut=0.003, kill=0.001, deadlines=True, slow=True, backlog=2),
-    "dense rounds": Chaos(cut=0.004, kill=0.001, crash=0.001, limits={"full_sync_fraction": 0.3}),
-    "stops": Chaos(cut=0.003, kill=0.001, stops=True),
-    "traitors": replace(TRAITORS, kill=0.0007, kills=3),
-    "a worker asks for the end": Chaos(cut=0.003, kill=0.001, crash=0.0005, asks=True),
-    "topk": Chaos(cut=0.003, kill=0.001, crash=0.001, zombies=True, replays=0.01, selections=(SelectionKind.TOPK,)),
+    "resumed from disks": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, saves=0.003),
+    "disks at two addresses": RandomSchedule(cut=0.003, kill=0.001, kills=4, saves=0.003, standby=True, zombies=True),
+    "replays": RandomSchedule(cut=0.004, kill=0.001, replays=0.01),
+    "clock jumps": RandomSchedule(cut=0.002, kill=0.0005, jumps=0.001, deadlines=True),
+    "deadlines and kills": RandomSchedule(cut=0.003, kill=0.001, deadlines=True, slow=True, backlog=2),
+    "dense rounds": RandomSchedule(cut=0.004, kill=0.001, crash=0.001, limits={"full_sync_fraction": 0.3}),
+    "stops": RandomSchedule(cut=0.003, kill=0.001, stops=True),
+    "traitors": replace(ATTACKERS, kill=0.0007, kills=3),
+    "a worker asks for the end": RandomSchedule(cut=0.003, kill=0.001, crash=0.0005, worker_requests_stop=True),
+    "topk": RandomSchedule(
+        cut=0.003, kill=0.001, crash=0.001, zombies=True, replays=0.01, selections=(SelectionKind.TOPK,)
+    ),
 }
 SEEDS = (range(1), pytest.param(range(1, 16), marks=pytest.mark.slow))
 MAX_SEEDS = 60
@@ -62,7 +66,7 @@ def test_invariants_hold_when_servers_of_a_large_model_crash(name: str) -> None:
         replace(DEATHS[name], sizes=SMALL).run(seed)
 
 
-def violates(chaos: Chaos | Links, seed: int) -> bool:
+def violates(chaos: RandomSchedule | LinkSchedule, seed: int) -> bool:
     try:
         chaos.run(seed)
     except (AssertionError, LoscarError):
@@ -71,11 +75,11 @@ def violates(chaos: Chaos | Links, seed: int) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [*RULES, *MISTAKES])
+@pytest.mark.parametrize("rule", [*RULES, *TRAINING_MUTATIONS])
 def test_disabling_a_rule_violates_an_invariant(rule: str) -> None:
     """The same schedule passes with the rule enabled."""
     with pytest.MonkeyPatch.context() as patch:
-        chaos = (RULES | MISTAKES)[rule](patch)
+        chaos = (RULES | TRAINING_MUTATIONS)[rule](patch)
         failing_seed = next((seed for seed in range(MAX_SEEDS) if violates(chaos, seed)), None)
     assert failing_seed is not None, f"{MAX_SEEDS} schedules passed without {rule}"
     chaos.run(failing_seed)

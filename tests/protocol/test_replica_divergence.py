@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from cluster import Cluster, SimWorker
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.errors import ReplicaDivergedError
 from loscar_core.protocol.config import RunConfig
@@ -21,8 +21,8 @@ def one_round(run: Cluster) -> None:
         w.merge()
         if w.open is not None and not w.open.contributed:
             w.step()
-            w.gather()
-            w.hand_over()
+            w.take_snapshot()
+            w.run_io_callbacks()
     run.drain()
 
 
@@ -31,7 +31,7 @@ def corrupt(worker: SimWorker) -> None:
 
 
 def start_cluster() -> tuple[Cluster, SimWorker]:
-    run = Cluster(2, RunConfig(density=0.5, local_steps=1), seed=1, booked=False)
+    run = Cluster(2, RunConfig(density=0.5, local_steps=1), seed=1, with_oracle=False)
     run.connect_all()
     one_round(run)
     one_round(run)
@@ -55,7 +55,7 @@ def test_diverged_replica_is_resynchronized() -> None:
 
 
 def test_rounds_continue_while_a_member_is_resynchronized() -> None:
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     server.contribute(1)
     server.contribute(2)
     server.send(3, ResyncRequest(0))
@@ -83,8 +83,8 @@ def test_interrupted_resync_is_repeated_on_the_next_stream(when: str) -> None:
     other = run.workers[1]
     for w in run.workers:
         w.step()
-        w.gather()
-        w.hand_over()
+        w.take_snapshot()
+        w.run_io_callbacks()
     while victim.stream is not None and not any(isinstance(m, ResyncRequest) for m in victim.stream.up):
         run.drain(other)
         run.deliver_up(victim) if len(victim.stream.up) else run.deliver_down(victim)

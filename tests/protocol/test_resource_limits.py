@@ -6,7 +6,7 @@ import gc
 
 import numpy as np
 import pytest
-from scripted_server import Desk, incarnation, layout
+from scripted_server import ScriptedServer, incarnation, layout
 
 from loscar_core.errors import ModelMismatchError, RejectedError
 from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, Ready, ResyncRequest, Welcome
@@ -21,7 +21,7 @@ from loscar_core.server.recovery.source_selection import ReplicaReport
 
 def test_slots_of_departed_workers_are_reused() -> None:
     """Bitmaps and rosters are indexed by slot, so they would otherwise grow with every name."""
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     for i in range(1000):
         server.hello(10 + i, f"passer-by {i}")
         server.send(10 + i, Leave(LeaveReason.LEFT))
@@ -34,7 +34,7 @@ def test_slots_of_departed_workers_are_reused() -> None:
 
 
 def test_recovery_keeps_a_bounded_number_of_reports_from_departed_workers() -> None:
-    server = Desk(limits={"max_workers": 20, "min_workers": 3})
+    server = ScriptedServer(limits={"max_workers": 20, "min_workers": 3})
     term_history = TermHistory(((1, 1),))
     for i in range(200):
         server.hello(
@@ -47,7 +47,7 @@ def test_recovery_keeps_a_bounded_number_of_reports_from_departed_workers() -> N
 
 def test_slots_stay_reserved_when_nearly_all_workers_disconnect() -> None:
     peers = list(range(1, 41))
-    server = Desk().start(*peers)
+    server = ScriptedServer().start(*peers)
     before = {server.member(p).name: server.member(p).slot for p in peers}
     for peer in peers[1:]:
         server.drop(peer)
@@ -57,7 +57,7 @@ def test_slots_stay_reserved_when_nearly_all_workers_disconnect() -> None:
 
 
 def test_repeated_resync_requests_queue_one_snapshot() -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     server.contribute(1)
     server.contribute(2)
     server.drained(2)
@@ -68,7 +68,7 @@ def test_repeated_resync_requests_queue_one_snapshot() -> None:
     assert len(server.sent[2]) - before < 10
     assert len(server.logged(fx.LogLine)) < 10
     server.drained(2)
-    [_, catch_up] = server.got(2, CatchUp)[-2:]
+    [_, catch_up] = server.received(2, CatchUp)[-2:]
     assert catch_up.full
     assert 2 not in server.closed
     server.send(2, Ready(server.position))
@@ -81,7 +81,7 @@ def test_repeated_resync_requests_queue_one_snapshot() -> None:
 
 def test_model_that_does_not_fit_in_memory_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A size that a peer announces must not cause an internal error."""
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1)
     server.tick(10.0)
 
@@ -89,7 +89,7 @@ def test_model_that_does_not_fit_in_memory_is_rejected(monkeypatch: pytest.Monke
         raise MemoryError
 
     monkeypatch.setattr("loscar_core.server.replication.snapshot_receiver.np.empty", no_memory)
-    server.give_model(1)
+    server.send_initial_model(1)
     monkeypatch.undo()
     assert isinstance(server.error(1), RejectedError)
     assert "8 coordinates" in str(server.error(1))
@@ -97,7 +97,7 @@ def test_model_that_does_not_fit_in_memory_is_rejected(monkeypatch: pytest.Monke
 
 
 def test_rejection_events_name_their_peer() -> None:
-    server = Desk(config={"selection": SelectionKind.ALL}).start(1, 2)
+    server = ScriptedServer(config={"selection": SelectionKind.ALL}).start(1, 2)
     server.send(2, server.contribution(values=np.full(8, np.inf, np.float32).tobytes()))
     server.hello(3, layout=layout(9))
     assert [(r.peer, type(r.error).__name__) for r in server.logged(fx.StreamRejected)] == [

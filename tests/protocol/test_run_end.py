@@ -7,9 +7,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from cluster import Cluster, SimWorker
-from scripted_server import RUN, Desk
-from slow_link import QUICK_S, Road, Steady
-from unstable_links import Weather
+from scripted_server import RUN_ID, ScriptedServer
+from slow_link import FAST_S, ConstantSteps, SlowLink
+from unstable_links import UnstableLinks
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import RejectedError, RoundMismatchError
@@ -23,32 +23,32 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
 
 
-def included_steps(run: Road) -> np.ndarray:
+def included_steps(run: SlowLink) -> np.ndarray:
     """Return how many of the straggler's steps each coordinate of the global model contains."""
-    assert run.book is not None
-    return run.book.hold(run.machine).content.of(run.thin.engine.incarnation)
+    assert run.oracle is not None
+    return run.oracle.track(run.machine).content.total_of(run.slow_worker.engine.incarnation)
 
 
 def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
-    run = Road()
-    run.retried = (RoundMismatchError, RejectedError)
-    run.thin.rng = Steady(1.0)
-    run.until_aside()
-    run.slow_s, run.heard = 4.0, run.now  # Far more than 32 rounds lie between two of its contributions.
+    run = SlowLink()
+    run.retried_errors = (RoundMismatchError, RejectedError)
+    run.slow_worker.rng = ConstantSteps(1.0)
+    run.run_until_straggler()
+    run.slow_s, run.last_slow_turn_s = 4.0, run.now  # Far more than 32 rounds lie between two of its contributions.
     for _ in range(23):
-        run.go(0.5)
-        run.train(run.thin)
-    run.thin.rng, steps = Steady(0.0), run.thin.steps
+        run.run_for(0.5)
+        run.train(run.slow_worker)
+    run.slow_worker.rng, steps = ConstantSteps(0.0), run.slow_worker.steps
     run.stop()
-    run.drain(*run.quick)
+    run.drain(*run.fast_workers)
     run.kill_server()
     run.start_server()
-    for worker in run.quick:
+    for worker in run.fast_workers:
         run.connect(worker)
-    run.go(8)
-    run.connect(run.thin)
+    run.run_for(8)
+    run.connect(run.slow_worker)
     run.slow_s = 1.0
-    run.until_finished()
+    run.run_until_finished()
     assert included_steps(run).mean() > 0.9 * steps
     assert not run.machine.lost_progress
 
@@ -61,29 +61,29 @@ def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None
         max_partial_catch_up=10,
         memory=MemoryLimits(large_model_size=10),
     )
-    run = Weather(161, sizes=sizes, wire_dtype=WireDtype.FLOAT32)
+    run = UnstableLinks(161, sizes=sizes, wire_dtype=WireDtype.FLOAT32)
     run.slow_s = 1.0
     run.change("a thin link")
-    run.thin.rng = Steady(1.0)
-    run.until_aside()
-    run.go(4)
+    run.slow_worker.rng = ConstantSteps(1.0)
+    run.run_until_straggler()
+    run.run_for(4)
 
     def until(effect: type[fx.AsyncUpdateApplied | fx.RoundCommitted], kind: RoundKind, count: int) -> None:
         while sum(isinstance(event, effect) and event.plan.kind is kind for event in run.events) < count:
-            run.go(QUICK_S)
+            run.run_for(FAST_S)
 
     run.stop()
     until(fx.AsyncUpdateApplied, RoundKind.ASYNC_FINAL, 5)
     run.change("the server is paused")
     until(fx.RoundCommitted, RoundKind.FINAL, 2)
     run.change("the server dies")
-    run.until_finished()
-    np.testing.assert_allclose(included_steps(run), run.thin.progress, atol=0.5)
+    run.run_until_finished()
+    np.testing.assert_allclose(included_steps(run), run.slow_worker.progress, atol=0.5)
 
 
-def server_before_final_round() -> Desk:
+def server_before_final_round() -> ScriptedServer:
     """Return a run of two workers that have trained, and whose next round is the final one."""
-    server = Desk(config={"rounds": 1}).start(1, 2)
+    server = ScriptedServer(config={"rounds": 1}).start(1, 2)
     for peer in (1, 2):
         server.send(peer, Heartbeat(1, 0, WorkerReport(steps=10, elapsed_s=1.0)))
         server.send(peer, server.contribution(total_steps=10, update_steps=10))
@@ -106,18 +106,18 @@ def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_l
         "the final model lacks the last progress of worker w2: its contribution did not arrive within --round-timeout"
     )
     assert [notice.is_warning for notice in server.logged(fx.LogLine) if notice.text.startswith(text)] == [True]
-    assert [message.text.startswith(text) for message in server.got(2, LogMessage)] == [True]
-    assert not server.got(1, LogMessage)
+    assert [message.text.startswith(text) for message in server.received(2, LogMessage)] == [True]
+    assert not server.received(1, LogMessage)
     assert build_status(server.machine, server.now).lost_progress.keys() == {"w2"}
     *_, saved = server.machine.iter_saved_state()
-    assert ServerStateMachine(server.machine.config, server.machine.limits, RUN, 0.0, saved).lost_progress.keys() == {
-        "w2"
-    }
+    assert ServerStateMachine(
+        server.machine.config, server.machine.limits, RUN_ID, 0.0, saved
+    ).lost_progress.keys() == {"w2"}
 
 
 @pytest.mark.parametrize(("absent_s", "reason"), [(0, "it was disconnected"), (100, "it returned after the end")])
 def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(absent_s: float, reason: str) -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     server.contribute(1)
     server.contribute(2)
     assert server.machine.replica is not None
@@ -132,30 +132,30 @@ def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(a
     assert server.machine.phase == "finished"
     server.hello(3, "w2", position=state.position, digest=state.digest, term_history=state.term_history, term=1)
     assert server.machine.lost_progress == {"w2": reason}
-    assert [reason in message.text for message in server.got(3, LogMessage)] == [True]
+    assert [reason in message.text for message in server.received(3, LogMessage)] == [True]
 
 
 def test_straggler_that_does_not_deliver_in_time_is_reported() -> None:
-    run = Road()
-    run.until_aside()
-    run.go(4)
+    run = SlowLink()
+    run.run_until_straggler()
+    run.run_for(4)
     run.stop()
     run.slow_s = 1e9
-    run.go(1)
+    run.run_for(1)
     for worker in run.workers:  # All stay connected while the round's time runs out.
         run.machine.members.renew_lease(run.member(worker), run.now + run.limits.round_timeout_s)
     run.tick(run.limits.round_timeout_s)
-    assert run.machine.lost_progress.keys() == {run.thin.name}
+    assert run.machine.lost_progress.keys() == {run.slow_worker.name}
 
 
 def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
-    server = Desk().start(1)
+    server = ScriptedServer().start(1)
     server.contribute(1)
     server.drop(1)
     server.stop("enough")
     *_, saved = server.machine.iter_saved_state()
     assert saved is not None
-    server.machine = ServerStateMachine(server.machine.config, server.machine.limits, RUN, server.now, saved)
+    server.machine = ServerStateMachine(server.machine.config, server.machine.limits, RUN_ID, server.now, saved)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
     assert (server.machine.phase, server.machine.stop_reason, server.round) == ("finished", "enough", 1)
 
@@ -165,7 +165,7 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
     term: int, num_relaying: int, stops: bool
 ) -> None:
     """No worker has a join URL with permission to stop the run."""
-    server = Desk()
+    server = ScriptedServer()
     hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, server.layout, 0, term=term)
     server.machine.terms.current += term
     for peer in range(3):
@@ -179,9 +179,9 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
 def test_long_pause_does_not_create_spurious_progress() -> None:
     """A bfloat16 sum would stop growing at 256 times its terms. The worker that keeps training is not an outlier."""
     size, sizes = 64, TransferSizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=1))
-    run = Cluster(2, RunConfig(density=0.5), dimension=size, sizes=sizes, booked=False)
+    run = Cluster(2, RunConfig(density=0.5), num_parameters=size, sizes=sizes, with_oracle=False)
     busy, paused = run.workers
-    busy.rng, paused.rng = Steady(0.01), Steady(0.0)
+    busy.rng, paused.rng = ConstantSteps(0.01), ConstantSteps(0.0)
     run.connect_all()
 
     def train(rounds: int, *workers: SimWorker) -> None:

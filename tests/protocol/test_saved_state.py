@@ -49,7 +49,7 @@ def cluster_of(n: int, *, seed: int = 0, cls: type[Cluster] = Cluster, dimension
     limits = ServerLimits(
         min_workers=n, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
     )
-    cluster = cls(n, RunConfig(**defaults | config), seed=seed, limits=limits, dimension=dimension)
+    cluster = cls(n, RunConfig(**defaults | config), seed=seed, limits=limits, num_parameters=dimension)
     cluster.connect_all()
     return cluster
 
@@ -281,7 +281,9 @@ def test_worker_saved_at_shutdown_loses_nothing_and_counts_nothing_twice(seed: i
     steps = dead.progress.copy()
     successor = resume_worker(cluster, dead, saved)
     cluster.run(
-        until=lambda: successor.out or successor.engine.anchor.position.round >= dead.engine.anchor.position.round + 6
+        until=lambda: (
+            successor.stopped or successor.engine.anchor.position.round >= dead.engine.anchor.position.round + 6
+        )
     )
     np.testing.assert_allclose(accounted_progress(cluster, dead, successor), steps + successor.progress, atol=1e-2)
     assert successor.engine.contribution_log.included > 0
@@ -301,7 +303,7 @@ def test_resumed_worker_takes_part_in_the_final_round() -> None:
     dead = cluster.workers[2]
     while dead.posted or dead.updates:
         cluster.train(dead)
-        cluster.hand_over(dead)
+        cluster.run_io_callbacks(dead)
     saved, steps = save_worker(dead), dead.progress.copy()
     cluster.cut(dead)
     cluster.run(
@@ -311,7 +313,7 @@ def test_resumed_worker_takes_part_in_the_final_round() -> None:
     assert len(cluster.machine.current_round.slots) == 2
     successor = resume_worker(cluster, dead, saved)
     cluster.run()
-    included = cluster.check_server(cluster.machine).own
+    included = cluster.check_server(cluster.machine).included_sum
     total = included[dead.engine.incarnation] + included[successor.engine.incarnation]
     np.testing.assert_allclose(total, steps + successor.progress, atol=1e-4)
 
@@ -328,7 +330,7 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
     cluster = cluster_of(
         rng.choice([1, 2, 3]), seed=seed, cls=CountingCluster, final_round=FinalRound.NONE, wire_dtype=wire_dtype
     )
-    cluster.expected = (SupersededError,)  # The dead worker's hello may arrive after its successor has joined.
+    cluster.expected_errors = (SupersededError,)  # The dead worker's hello may arrive after its successor has joined.
     incarnations = [cluster.workers[0]]
     for _ in range(3):
         cluster.run(until=lambda: reached_round(cluster, cluster.workers[0].engine.anchor.position.round + 1))
@@ -350,7 +352,7 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
         incarnations.append(successor)
         goal = dead.engine.anchor.position.round + rng.randrange(2, 6)
         cluster.run(until=lambda h=successor, g=goal: h.out or h.engine.anchor.position.round >= g)
-        if successor.out:
+        if successor.stopped:
             break
         # A step adds 1, which is far more than the rounding error of float32 and bfloat16.
         assert (accounted_progress(cluster, *incarnations) <= upper_bound + successor.progress + 0.5).all()
@@ -424,7 +426,7 @@ def test_resuming_repeatedly_from_one_checkpoint_counts_nothing_twice(seed: int)
     """Each process is killed before it saves a new checkpoint."""
     rng = random.Random(seed)
     cluster = cluster_of(rng.choice([1, 2, 3]), seed=seed, cls=CountingCluster, rounds=200, final_round=FinalRound.NONE)
-    cluster.expected = (SupersededError,)
+    cluster.expected_errors = (SupersededError,)
     incarnations = [cluster.workers[0]]
     cluster.run(until=lambda: reached_round(cluster, 3) and not incarnations[0].posted)
     saved = save_worker(incarnations[0])

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from cluster import cluster_of
-from random_schedules import DEFAULTS, Chaos
+from cluster import make_cluster
+from random_schedules import DEFAULTS, RandomSchedule
 from small_sizes import SMALL
 
 from loscar._sync import communicator
@@ -18,28 +18,30 @@ from loscar_core.server.config import ServerLimits
 
 SCHEDULES = {
     "default settings": DEFAULTS,
-    "quiet": Chaos(),
-    "cuts": Chaos(cut=0.006),
-    "crashes": Chaos(cut=0.003, crash=0.003),
-    "deadlines": Chaos(cut=0.004, deadlines=True, slow=True, backlog=2),
-    "joiners": Chaos(cut=0.003, crash=0.001, joiners=3),
-    "refreshes": Chaos(cut=0.002, garbled=0.05, slow=True, events=120_000),
-    "one is never ready": Chaos(cut=0.003, deadlines=True, unready=True),
-    "bfloat16": Chaos(cut=0.004, deadlines=True, wire_dtype=WireDtype.BFLOAT16),
-    "int8": Chaos(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT8),
-    "int4": Chaos(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT4),
-    "int2": Chaos(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT2),
-    "topk": Chaos(cut=0.004, crash=0.001, deadlines=True, slow=True, joiners=1, selections=(SelectionKind.TOPK,)),
-    "newcomers to a large model": Chaos(
+    "quiet": RandomSchedule(),
+    "cuts": RandomSchedule(cut=0.006),
+    "crashes": RandomSchedule(cut=0.003, crash=0.003),
+    "deadlines": RandomSchedule(cut=0.004, deadlines=True, slow=True, backlog=2),
+    "joiners": RandomSchedule(cut=0.003, crash=0.001, joiners=3),
+    "refreshes": RandomSchedule(cut=0.002, corrupt_commit=0.05, slow=True, events=120_000),
+    "one is never ready": RandomSchedule(cut=0.003, deadlines=True, unready=True),
+    "bfloat16": RandomSchedule(cut=0.004, deadlines=True, wire_dtype=WireDtype.BFLOAT16),
+    "int8": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT8),
+    "int4": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT4),
+    "int2": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT2),
+    "topk": RandomSchedule(
+        cut=0.004, crash=0.001, deadlines=True, slow=True, joiners=1, selections=(SelectionKind.TOPK,)
+    ),
+    "newcomers to a large model": RandomSchedule(
         cut=0.004,
         joiners=3,
         density=(0.2,),
-        dimension=24,
+        num_parameters=24,
         selections=(SelectionKind.RANGE,),
         limits={"full_sync_fraction": 0.3},
         sizes=SMALL,
     ),
-    "topk and int8": Chaos(cut=0.004, backlog=2, selections=(SelectionKind.TOPK,), wire_dtype=WireDtype.INT8),
+    "topk and int8": RandomSchedule(cut=0.004, backlog=2, selections=(SelectionKind.TOPK,), wire_dtype=WireDtype.INT8),
 }
 
 
@@ -69,7 +71,7 @@ def test_invariants_hold_with_a_very_large_model(name: str, monkeypatch: pytest.
 
 def test_partly_included_contribution_subtracts_only_the_included_buckets() -> None:
     num_buckets = 3
-    run = cluster_of(2, sizes=SMALL, density=0.2, selection=SelectionKind.RANDOM, local_steps=3)
+    run = make_cluster(2, sizes=SMALL, density=0.2, selection=SelectionKind.RANDOM, local_steps=3)
     run.limits = ServerLimits(min_workers=2, worker_timeout_s=1e6, round_timeout_s=50.0, sizes=SMALL)
     run.machine.limits = run.limits
     run.drain()
@@ -77,8 +79,8 @@ def test_partly_included_contribution_subtracts_only_the_included_buckets() -> N
     for w in run.workers:
         for _ in range(3):
             w.step()
-        w.gather()
-        run.hand_over(w)
+        w.take_snapshot()
+        run.run_io_callbacks(w)
     assert run.machine.current_round is not None
     assert len(run.machine.current_round.buckets) == num_buckets  # 8 coordinates, 3 per bucket.
     while first.stream is not None and first.stream.up:
@@ -105,7 +107,7 @@ def test_partly_included_contribution_subtracts_only_the_included_buckets() -> N
 
 
 def test_worker_with_different_bucket_sizes_is_rejected() -> None:
-    run = cluster_of(2)
+    run = make_cluster(2)
     run.workers[1].engine.sizes = SMALL
     with pytest.raises(SelectionMismatchError):
         run.run()

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from scripted_server import Desk, incarnation
+from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
@@ -85,7 +85,7 @@ def test_only_shard_zero_may_have_an_end_condition() -> None:
 
 
 def test_server_rejects_a_worker_that_expects_another_shard() -> None:
-    server = Desk(config={"shard": Shard(1, 2)})
+    server = ScriptedServer(config={"shard": Shard(1, 2)})
     for peer, shard in enumerate((Shard(), Shard(0, 2), Shard(1, 3))):
         rejections = [e for e in server.hello(peer, shard=shard) if isinstance(e, StreamRejected)]
         assert [type(e.error) for e in rejections] == [RunMismatchError]

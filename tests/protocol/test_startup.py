@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from cluster import Cluster
 from recovery_scenarios import replica_report, server_after_rounds
-from scripted_server import Desk, layout
+from scripted_server import ScriptedServer, layout
 from small_sizes import SMALL
 
 from loscar_core.errors import ConfigError, RunMismatchError
@@ -33,7 +33,7 @@ from loscar_core.server.effects import LogLine
 from loscar_core.server.phases.base import ServerPhase
 
 
-def pending_workers(server: Desk) -> int:
+def pending_workers(server: ScriptedServer) -> int:
     """Return the number of pending workers that the server reports to peer 1."""
     server.send(1, Heartbeat(0, 0))
     reply = server.last(1, HeartbeatReply)
@@ -42,7 +42,7 @@ def pending_workers(server: Desk) -> int:
 
 
 def test_barrier_waits_for_min_workers() -> None:
-    server = Desk(limits={"min_workers": 3})
+    server = ScriptedServer(limits={"min_workers": 3})
     for peer in 1, 2:
         server.hello(peer)
     assert [server.last(p, Welcome).pending_workers for p in (1, 2)] == [2, 1]  # type: ignore[union-attr]
@@ -51,8 +51,8 @@ def test_barrier_waits_for_min_workers() -> None:
     assert pending_workers(server) == 1
     server.hello(3)
     assert server.machine.phase is ServerPhase.TRANSFERRING
-    assert server.got(1, SnapshotRequest) == [SnapshotRequest(SnapshotKind.INITIAL_MODEL)]
-    server.give_model(1)
+    assert server.received(1, SnapshotRequest) == [SnapshotRequest(SnapshotKind.INITIAL_MODEL)]
+    server.send_initial_model(1)
     server.ready(1)
     assert pending_workers(server) == 2
     server.ready(2)
@@ -65,7 +65,7 @@ def test_barrier_waits_for_min_workers() -> None:
 
 
 def test_barrier_times_out_if_a_worker_left_before_the_others_joined() -> None:
-    server = Desk(limits={"min_workers": 2, "round_timeout_s": 60.0})
+    server = ScriptedServer(limits={"min_workers": 2, "round_timeout_s": 60.0})
     server.hello(1)
     server.drop(1)
     server.hello(2)
@@ -73,7 +73,7 @@ def test_barrier_times_out_if_a_worker_left_before_the_others_joined() -> None:
     assert server.machine.phase is ServerPhase.WAITING
     server.tick(60)
     assert server.machine.phase is ServerPhase.TRANSFERRING
-    server.give_model(2)
+    server.send_initial_model(2)
     server.ready(2)
     assert server.machine.phase is ServerPhase.RUNNING
 
@@ -81,7 +81,7 @@ def test_barrier_times_out_if_a_worker_left_before_the_others_joined() -> None:
 @pytest.mark.parametrize("rejoins", [False, True])
 def test_barrier_times_out_if_a_worker_left_before_it_was_ready(*, rejoins: bool) -> None:
     """The timeout also applies if the worker keeps rejoining and leaving."""
-    server = Desk(limits={"min_workers": 3, "round_timeout_s": 60.0})
+    server = ScriptedServer(limits={"min_workers": 3, "round_timeout_s": 60.0})
     server.hello(1)
     server.hello(2)
     server.drop(2)
@@ -89,7 +89,7 @@ def test_barrier_times_out_if_a_worker_left_before_it_was_ready(*, rejoins: bool
     server.tick(1e4)
     assert server.machine.phase is ServerPhase.WAITING, "the third worker has never joined"
     server.hello(3)
-    server.give_model(1)
+    server.send_initial_model(1)
     server.ready(1, 2)
     server.drop(3)
     for i in range(11 * rejoins):
@@ -110,18 +110,18 @@ def test_barrier_times_out_if_a_worker_left_before_it_was_ready(*, rejoins: bool
 
 def test_donor_is_the_nearest_worker_with_the_initial_model() -> None:
     """The first worker defines the model, but another worker with the same model may have a better connection."""
-    server = Desk(limits={"min_workers": 4})
+    server = ScriptedServer(limits={"min_workers": 4})
     server.hello(1)
     server.hello(2, vector_checksum=99)
     server.hello(3)
     for peer, rtt_s in (1, 0.1), (2, 0.01), (3, 0.05):
         server.send(peer, Heartbeat(0, 0, WorkerReport(rtt_s=rtt_s)))
     server.hello(4)
-    assert [peer for peer in (1, 2, 3, 4) if server.got(peer, SnapshotRequest)] == [3]
+    assert [peer for peer in (1, 2, 3, 4) if server.received(peer, SnapshotRequest)] == [3]
 
 
 def test_without_a_barrier_the_first_round_opens_after_the_last_join() -> None:
-    server = Desk(limits={"start_delay_s": 5.0})
+    server = ScriptedServer(limits={"start_delay_s": 5.0})
     assert server.machine.next_wakeup() is None
     server.hello(1)
     server.tick(4.9)
@@ -135,7 +135,7 @@ def test_without_a_barrier_the_first_round_opens_after_the_last_join() -> None:
 
 @pytest.mark.parametrize(("density", "notice"), [(0.9, "density 0.5: selection sweep does not support 0.9"), (0.5, "")])
 def test_log_reports_the_density_that_a_sweep_uses_instead(density: float, notice: str) -> None:
-    server = Desk(dimension=4813, config={"density": density, "selection": SelectionKind.SWEEP}).start(1)
+    server = ScriptedServer(num_parameters=4813, config={"density": density, "selection": SelectionKind.SWEEP}).start(1)
     assert server.machine.current_round is not None
     assert server.machine.current_round.plan.count == 2407
     notices = [event.text for event in server.logged(LogLine) if "does not support" in event.text]
@@ -143,7 +143,7 @@ def test_log_reports_the_density_that_a_sweep_uses_instead(density: float, notic
 
 
 def test_worker_that_joins_during_the_initial_transfer_takes_part() -> None:
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1)
     server.tick(5.0)
     server.hello(2)
@@ -164,7 +164,7 @@ def test_worker_that_joins_during_the_initial_transfer_takes_part() -> None:
 
 
 def test_donor_that_leaves_during_the_transfer_is_replaced() -> None:
-    server = Desk(limits={"min_workers": 2})
+    server = ScriptedServer(limits={"min_workers": 2})
     server.hello(1)
     server.hello(2)
     server.send(1, SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, 8, server.vector[:3].tobytes()))
@@ -172,12 +172,12 @@ def test_donor_that_leaves_during_the_transfer_is_replaced() -> None:
     assert server.machine.phase is ServerPhase.WAITING
     server.hello(3)
     assert server.last(2, SnapshotRequest) is not None
-    server.give_model(2)
+    server.send_initial_model(2)
     assert server.machine.phase is ServerPhase.SYNCING
 
 
 def test_layout_of_a_rejected_or_departed_worker_is_discarded() -> None:
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1, layout=layout(5), slot=1 << 30)
     assert isinstance(server.error(1), ConfigError)
     assert server.machine.layout is None
@@ -210,14 +210,14 @@ def test_workers_waiting_for_round_1_join_the_run_of_a_restarted_server(workers:
 
 def test_term_of_another_run_is_ignored() -> None:
     """The worker has seen many terms of a run that never started, and then joins a different run."""
-    server = Desk().start(1)
+    server = ScriptedServer().start(1)
     server.drop(1)
     server.hello(2, run_id=b"another run's id", term=9, position=Position(9, 0), any_run=True)
     assert server.error(2) is None
     welcome = server.last(2, Welcome)
     assert welcome is not None
     assert welcome.term == 1
-    run = Cluster(1, RunConfig(rounds=3, seed=5), booked=False)
+    run = Cluster(1, RunConfig(rounds=3, seed=5), with_oracle=False)
     run.connect_all()
     run.run(until=lambda: run.workers[0].engine.term > 0)
     progress = run.workers[0].engine._progress
@@ -237,23 +237,23 @@ def test_worker_with_a_committed_round_does_not_join_another_run() -> None:
     run.kill_server()
     run.run_id = b"another run's id"
     run.start_server()
-    run.expected = (RunMismatchError,)
+    run.expected_errors = (RunMismatchError,)
     run.connect_all()
     run.drain()
     assert [type(w.error) for w in run.workers] == [RunMismatchError] * 2
 
 
 def test_stop_before_the_start_notifies_all_workers() -> None:
-    server = Desk(limits={"min_workers": 2})
+    server = ScriptedServer(limits={"min_workers": 2})
     server.hello(1)
     server.stop()
     assert server.machine.phase is ServerPhase.FINISHED
     assert server.closed[1].goodbye == Goodbye(LeaveReason.FINISHED, "enough")
     server.hello(2)
     assert server.closed[2].goodbye is not None
-    syncing = Desk(limits={"min_workers": 1})
+    syncing = ScriptedServer(limits={"min_workers": 1})
     syncing.hello(1)
-    syncing.give_model(1)
+    syncing.send_initial_model(1)
     syncing.stop()
     open_round = syncing.last(1, OpenRound)
     assert open_round is not None
@@ -264,7 +264,9 @@ def test_stop_before_the_start_notifies_all_workers() -> None:
 def test_donor_that_stalls_is_replaced(kind: SnapshotKind) -> None:
     """A donor has one worker timeout per chunk. After it reconnects, the other workers are asked first."""
     report = replica_report(server_after_rounds(3, 1, 2, 3, value=1.0)) if kind is SnapshotKind.ANCHOR else {}
-    server = Desk(limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=TransferSizes(snapshot_chunk_size=2))
+    server = ScriptedServer(
+        limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=TransferSizes(snapshot_chunk_size=2)
+    )
 
     def pass_time(seconds: int) -> None:
         for _ in range(seconds):
@@ -273,7 +275,7 @@ def test_donor_that_stalls_is_replaced(kind: SnapshotKind) -> None:
             server.tick(server.now + 1)
 
     def donors() -> list[int]:
-        return [p for p in range(1, 10) if SnapshotRequest(kind) in server.got(p, SnapshotRequest)]
+        return [p for p in range(1, 10) if SnapshotRequest(kind) in server.received(p, SnapshotRequest)]
 
     for peer in (1, 2, 3):
         server.hello(peer, **report)
@@ -295,10 +297,10 @@ def test_donor_that_stalls_is_replaced(kind: SnapshotKind) -> None:
 
 def test_worker_that_is_never_ready_does_not_block_the_start() -> None:
     """Restarting the worker does not extend the timeout. The time spent sending it the model does not count."""
-    server = Desk(limits={"min_workers": 3, "round_timeout_s": 60.0}, dimension=20, sizes=SMALL)
+    server = ScriptedServer(limits={"min_workers": 3, "round_timeout_s": 60.0}, num_parameters=20, sizes=SMALL)
     for peer in 1, 2, 3:
-        server.hello(peer, vector_checksum=peer if peer == 3 else state_checksum(server.vector, server.statistics))
-    server.give_model(1)
+        server.hello(peer, vector_checksum=peer if peer == 3 else state_checksum(server.vector, server.buffers))
+    server.send_initial_model(1)
     server.ready(1, 2)
     server.now = 50.0
     server.drained(3)

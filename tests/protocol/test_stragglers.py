@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from audit_records import Records
-from scripted_server import Desk
-from slow_link import LEASE_S, QUICK_S, SLOW_S, Road, Steady
+from audit_records import AuditRecords
+from scripted_server import ScriptedServer
+from slow_link import FAST_S, LEASE_S, SLOW_S, ConstantSteps, SlowLink
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
@@ -28,48 +28,48 @@ from loscar_proto.system.memory import allocate_file_backed
 
 def test_rounds_continue_without_a_straggler_and_lose_nothing() -> None:
     """The global model plus the residual equals the sum of all contributions."""
-    run = Road(aggregation=Aggregation.MEAN)
+    run = SlowLink(aggregation=Aggregation.MEAN)
     initial = run.workers[0].live.copy()
-    run.until_aside()
-    rounds, straggler_round = run.replica.position.round, run.thin.engine.anchor.position.round
+    run.run_until_straggler()
+    rounds, straggler_round = run.replica.position.round, run.slow_worker.engine.anchor.position.round
     for _ in range(10):
-        run.go(2 * SLOW_S)
-        np.testing.assert_allclose(run.held, initial + run.learned, atol=1e-3)
-    assert run.replica.position.round > rounds + 10 * SLOW_S / QUICK_S / 4
-    assert run.thin.engine.anchor.position.round > straggler_round + 5
-    assert run.thin.engine.contribution_log.included > 5
+        run.run_for(2 * SLOW_S)
+        np.testing.assert_allclose(run.model_plus_residual, initial + run.contributed_mean, atol=1e-3)
+    assert run.replica.position.round > rounds + 10 * SLOW_S / FAST_S / 4
+    assert run.slow_worker.engine.anchor.position.round > straggler_round + 5
+    assert run.slow_worker.engine.contribution_log.included > 5
 
 
 def test_worker_is_not_demoted_by_comparison_with_empty_contributions() -> None:
     """Between its long steps, the other worker sends empty contributions, which arrive immediately."""
-    run = Road(workers=2)
-    run.quick[0].rng = Steady(0.0)
+    run = SlowLink(workers=2)
+    run.fast_workers[0].rng = ConstantSteps(0.0)
     for _ in range(100):
-        run.go(SLOW_S)
-        assert run.member(run.thin).state is MemberState.ACTIVE
+        run.run_for(SLOW_S)
+        assert run.member(run.slow_worker).state is MemberState.ACTIVE
 
 
 @pytest.mark.slow
 def test_first_round_does_not_wait_long_for_a_snapshot_on_a_slow_link() -> None:
-    run = Road(workers=4, identical=False)
-    run.heard = 45.0  # The slow worker receives nothing until then.
-    run.go(40.0)
+    run = SlowLink(workers=4, identical=False)
+    run.last_slow_turn_s = 45.0  # The slow worker receives nothing until then.
+    run.run_for(40.0)
     assert run.replica.position.round > 10
-    assert run.thin.steps == 0
-    run.go(60.0)
-    assert run.thin.engine.contribution_log.included > 0
+    assert run.slow_worker.steps == 0
+    run.run_for(60.0)
+    assert run.slow_worker.engine.contribution_log.included > 0
     run.stop()
-    run.until_finished()
+    run.run_until_finished()
 
 
 @pytest.mark.slow
 def test_straggler_and_other_workers_converge_to_the_global_model() -> None:
-    run = Road()
-    run.until_aside()
-    run.go(10 * SLOW_S)
+    run = SlowLink()
+    run.run_until_straggler()
+    run.run_for(10 * SLOW_S)
     for worker in run.workers:
-        worker.rng = Steady(0.0)  # Stop learning.
-    run.go(100 * SLOW_S)
+        worker.rng = ConstantSteps(0.0)  # Stop learning.
+    run.run_for(100 * SLOW_S)
     for worker in run.workers:
         np.testing.assert_allclose(worker.live, run.replica.vector, atol=1e-2)  # Quantized values only converge.
 
@@ -77,118 +77,118 @@ def test_straggler_and_other_workers_converge_to_the_global_model() -> None:
 @pytest.mark.slow
 def test_straggler_progress_follows_the_rounds_of_the_run() -> None:
     """The learning rate must not follow the straggler's asynchronous rounds, which are fewer."""
-    run = Road(rounds=5000)
-    run.until_aside()
-    run.go(100 * SLOW_S)
-    fractions = [w.engine.run_progress(w.engine.elapsed_s, 0) for w in (run.thin, run.quick[0])]
+    run = SlowLink(rounds=5000)
+    run.run_until_straggler()
+    run.run_for(100 * SLOW_S)
+    fractions = [w.engine.run_progress(w.engine.elapsed_s, 0) for w in (run.slow_worker, run.fast_workers[0])]
     assert fractions == pytest.approx([run.replica.position.round / 5000] * 2, rel=0.05)
 
 
 def test_straggler_ends_with_the_global_model() -> None:
-    run = Road()
-    run.until_aside()
-    run.go(5 * SLOW_S)
-    run.end_with_one_model()
+    run = SlowLink()
+    run.run_until_straggler()
+    run.run_for(5 * SLOW_S)
+    run.finish_and_check_models()
 
 
 def test_straggler_keeps_its_local_model_without_a_final_round() -> None:
-    run = Road(final_round=FinalRound.NONE)
-    run.until_aside()
-    run.go(5 * SLOW_S)
+    run = SlowLink(final_round=FinalRound.NONE)
+    run.run_until_straggler()
+    run.run_for(5 * SLOW_S)
     run.stop()
-    run.until_finished()
-    assert run.thin.live.tobytes() != run.replica.vector.tobytes()
+    run.run_until_finished()
+    assert run.slow_worker.live.tobytes() != run.replica.vector.tobytes()
 
 
 @pytest.mark.slow
 def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     """This holds however much of its contribution had reached the server."""
-    run = Road(dimension=1 << 13, aggregation=Aggregation.MEAN)
-    run.thin.engine.set_message_bytes(64)
+    run = SlowLink(num_parameters=1 << 13, aggregation=Aggregation.MEAN)
+    run.slow_worker.engine.set_message_bytes(64)
     initial = run.workers[0].live.copy()
-    run.until_aside()
+    run.run_until_straggler()
     num_interrupted = 0
     for _ in range(40):
-        run.train(run.thin)
-        run.hand_over(run.thin)
-        assert run.thin.stream is not None
-        num_delivered = run.random.randrange(len(run.thin.stream.up) + 1)
-        num_interrupted += 0 < num_delivered < len(run.thin.stream.up)
+        run.train(run.slow_worker)
+        run.run_io_callbacks(run.slow_worker)
+        assert run.slow_worker.stream is not None
+        num_delivered = run.random.randrange(len(run.slow_worker.stream.up) + 1)
+        num_interrupted += 0 < num_delivered < len(run.slow_worker.stream.up)
         for _ in range(num_delivered):
-            run.deliver_up(run.thin)
-        run.cut(run.thin)
-        stream = run.connect(run.thin)
+            run.deliver_up(run.slow_worker)
+        run.cut(run.slow_worker)
+        stream = run.connect(run.slow_worker)
         while stream.up:
-            run.deliver_up(run.thin)
+            run.deliver_up(run.slow_worker)
         catch_ups = [m for m in stream.down if isinstance(m, CatchUp)]
         assert [m.full for m in catch_ups] == [False]
-        assert run.member(run.thin).state is MemberState.STRAGGLER
-        run.go(run.random.random() * 3 * SLOW_S)
+        assert run.member(run.slow_worker).state is MemberState.STRAGGLER
+        run.run_for(run.random.random() * 3 * SLOW_S)
     assert num_interrupted
-    np.testing.assert_allclose(run.held, initial + run.learned, atol=1e-3)
+    np.testing.assert_allclose(run.model_plus_residual, initial + run.contributed_mean, atol=1e-3)
 
 
 def test_server_recovers_from_the_synchronous_workers_and_not_the_straggler() -> None:
     """The straggler replaces its private replica with the recovered one and is demoted again."""
-    run = Road()
-    run.until_aside()
-    run.go(10 * SLOW_S)
+    run = SlowLink()
+    run.run_until_straggler()
+    run.run_for(10 * SLOW_S)
     before = run.replica.position
     run.kill_server()
     run.start_server()
-    run.connect(run.thin)
-    run.go(2 * SLOW_S)
-    for worker in run.quick:
+    run.connect(run.slow_worker)
+    run.run_for(2 * SLOW_S)
+    for worker in run.fast_workers:
         run.connect(worker)
-    run.go(5 * SLOW_S)
+    run.run_for(5 * SLOW_S)
     assert run.machine.phase is ServerPhase.RUNNING, run.describe()
     assert run.replica.position.round >= before.round
-    run.until_aside()
-    run.end_with_one_model()
+    run.run_until_straggler()
+    run.finish_and_check_models()
 
 
 @pytest.mark.parametrize("final", FinalRound)
 def test_straggler_that_returns_after_the_end_finishes(final: FinalRound) -> None:
-    run = Road(final_round=final)
-    run.until_aside()
-    run.cut(run.thin)
+    run = SlowLink(final_round=final)
+    run.run_until_straggler()
+    run.cut(run.slow_worker)
     run.stop()
-    run.go(run.limits.recovery_timeout_s + 5 * SLOW_S)  # The server waits for it to return.
-    assert all(w.finished for w in run.quick)
-    run.connect(run.thin)
-    run.until_finished()
-    assert (run.thin.live.tobytes() == run.replica.vector.tobytes()) is (final is FinalRound.DENSE)
+    run.run_for(run.limits.recovery_timeout_s + 5 * SLOW_S)  # The server waits for it to return.
+    assert all(w.finished for w in run.fast_workers)
+    run.connect(run.slow_worker)
+    run.run_until_finished()
+    assert (run.slow_worker.live.tobytes() == run.replica.vector.tobytes()) is (final is FinalRound.DENSE)
 
 
 @pytest.mark.parametrize("final", FinalRound)
 def test_server_detects_that_a_straggler_has_the_final_state(final: FinalRound) -> None:
     """The straggler has had fewer rounds than the other workers."""
-    run = Road(final_round=final)
-    run.until_aside()
-    run.go(5 * SLOW_S)
+    run = SlowLink(final_round=final)
+    run.run_until_straggler()
+    run.run_for(5 * SLOW_S)
     run.stop()
     for _ in range(400):
-        run.go(QUICK_S)
+        run.run_for(FAST_S)
         if run.machine.phase is ServerPhase.FINISHED and run.machine.all_workers_synced:
             break
     assert run.machine.all_workers_synced
     if final is FinalRound.DENSE:
-        assert run.thin.engine.anchor.vector.tobytes() == run.replica.vector.tobytes()
+        assert run.slow_worker.engine.anchor.vector.tobytes() == run.replica.vector.tobytes()
 
 
 def test_async_update_lost_with_the_residual_counts_as_deferred() -> None:
     """The first server applies the update, the second confirms it, and the third starts without the residual."""
-    run = Road()
-    run.until_aside()
+    run = SlowLink()
+    run.run_until_straggler()
     while not isinstance(run.events[-1], AsyncUpdateApplied):
-        run.go(QUICK_S)
+        run.run_for(FAST_S)
     run.save()
     run.kill_server()
     while run.start_server().phase is ServerPhase.WAITING:
         pass
     run.connect_all()
     run.drain()
-    log = run.thin.engine.contribution_log
+    log = run.slow_worker.engine.contribution_log
     counts = log.counts()
     run.kill_server()
     run.checkpoints.clear()
@@ -201,17 +201,17 @@ def test_async_update_lost_with_the_residual_counts_as_deferred() -> None:
 
 @pytest.mark.slow
 def test_run_restarts_from_the_stragglers_model_if_no_other_replica_survives() -> None:
-    run = Road(workers=2)
-    run.until_aside()
-    run.go(100 * SLOW_S)
+    run = SlowLink(workers=2)
+    run.run_until_straggler()
+    run.run_for(100 * SLOW_S)
     initial, last = run.workers[0].live.copy() - run.workers[0].progress, run.replica.vector.copy()
     run.kill_server()
-    fresh = run.crash(run.quick[0])
+    fresh = run.crash(run.fast_workers[0])
     run.start_server()
-    run.quick = [fresh]
+    run.fast_workers = [fresh]
     run.connect(fresh)
-    run.connect(run.thin)
-    run.go(10 * SLOW_S)
+    run.connect(run.slow_worker)
+    run.run_for(10 * SLOW_S)
     assert run.machine.phase is ServerPhase.RUNNING, run.describe()
     current = run.replica.vector
     assert np.linalg.norm(current - last) < np.linalg.norm(last - initial) / 2
@@ -222,23 +222,23 @@ def test_run_restarts_from_the_stragglers_model_if_no_other_replica_survives() -
 )
 def test_restarted_server_does_not_count_async_updates_twice(later_s: float) -> None:
     """The inclusion table does not record asynchronous updates. Each step adds 1 to every coordinate."""
-    run = Road(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
+    run = SlowLink(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     initial = run.workers[0].live.copy()
     for worker in run.workers:
-        worker.rng = Steady(1.0)
-    while run.member(run.thin).state is not MemberState.STRAGGLER:
-        run.go(QUICK_S)
-    run.go(later_s)
+        worker.rng = ConstantSteps(1.0)
+    while run.member(run.slow_worker).state is not MemberState.STRAGGLER:
+        run.run_for(FAST_S)
+    run.run_for(later_s)
     for worker in run.workers:
-        worker.rng = Steady(0.0)
-    run.heard = run.now + 30  # Meanwhile the rounds distribute the straggler's updates.
-    run.go(30)
+        worker.rng = ConstantSteps(0.0)
+    run.last_slow_turn_s = run.now + 30  # Meanwhile the rounds distribute the straggler's updates.
+    run.run_for(30)
     learned = initial + sum(w.progress for w in run.workers) / 3
     run.kill_server()
     run.start_server()
     run.connect_all()
-    run.quick, run.heard = run.workers, np.inf
-    run.go(30)
+    run.fast_workers, run.last_slow_turn_s = run.workers, np.inf
+    run.run_for(30)
     assert run.machine.phase is ServerPhase.RUNNING
     assert (run.replica.vector < learned + 0.01).all()
 
@@ -246,76 +246,76 @@ def test_restarted_server_does_not_count_async_updates_twice(later_s: float) -> 
 @pytest.mark.slow
 def test_one_slow_contribution_does_not_demote_a_worker() -> None:
     """A returning worker may have to compile its first step."""
-    run = Road()
-    run.quick = run.workers
-    run.go(20)
-    run.cut(run.thin)
-    run.connect(run.thin)
-    run.quick = run.workers[:-1]
-    run.heard = run.now + 20  # The worker receives nothing until then.
-    run.go(21)
-    run.quick = run.workers
-    run.heard = run.now + 1e9
-    run.go(60)
-    assert run.member(run.thin).state is MemberState.ACTIVE
+    run = SlowLink()
+    run.fast_workers = run.workers
+    run.run_for(20)
+    run.cut(run.slow_worker)
+    run.connect(run.slow_worker)
+    run.fast_workers = run.workers[:-1]
+    run.last_slow_turn_s = run.now + 20  # The worker receives nothing until then.
+    run.run_for(21)
+    run.fast_workers = run.workers
+    run.last_slow_turn_s = run.now + 1e9
+    run.run_for(60)
+    assert run.member(run.slow_worker).state is MemberState.ACTIVE
 
 
 @pytest.mark.parametrize("disconnects", [False, True])
 @pytest.mark.slow
 def test_link_that_becomes_very_slow_delays_at_most_two_rounds(disconnects: bool) -> None:
     """No contribution arrives within the deadline anymore, and the connection may break as well."""
-    run = Road()
-    run.quick = run.workers
-    run.go(5)
+    run = SlowLink()
+    run.fast_workers = run.workers
+    run.run_for(5)
     if disconnects:
-        run.cut(run.thin)
-        run.connect(run.thin)
-    run.quick, run.slow_s = run.workers[:-1], 8.0
-    run.go(60)
-    assert run.member(run.thin).state is MemberState.STRAGGLER
-    missed, included = run.member(run.thin).stats.rounds_missed, run.thin.engine.contribution_log.included
+        run.cut(run.slow_worker)
+        run.connect(run.slow_worker)
+    run.fast_workers, run.slow_s = run.workers[:-1], 8.0
+    run.run_for(60)
+    assert run.member(run.slow_worker).state is MemberState.STRAGGLER
+    missed, included = run.member(run.slow_worker).stats.rounds_missed, run.slow_worker.engine.contribution_log.included
     assert missed <= 2
-    run.go(60)
-    assert run.thin.engine.contribution_log.included > included
-    assert run.member(run.thin).stats.rounds_missed == missed
+    run.run_for(60)
+    assert run.slow_worker.engine.contribution_log.included > included
+    assert run.member(run.slow_worker).stats.rounds_missed == missed
 
 
 def test_straggler_does_not_reduce_the_chunk_size_of_other_workers() -> None:
-    run = Road(dimension=1 << 16)
-    run.until_aside()
+    run = SlowLink(num_parameters=1 << 16)
+    run.run_until_straggler()
     sizes = {m.peer: 1 << 14 if m.straggler_aggregator else 1 << 20 for m in run.machine.members.by_peer.values()}
     run.machine.set_chunk_sizes(sizes)
     assert run.machine.members.chunk_bytes == 1 << 20
-    assert run.member(run.thin).replication.chunk_bytes == 1 << 14
+    assert run.member(run.slow_worker).replication.chunk_bytes == 1 << 14
 
 
 @pytest.mark.slow
 def test_straggler_replica_is_freed_when_its_slot_expires_or_it_leaves() -> None:
-    run = Road()
-    run.until_aside()
-    stragglers, worker = run.machine.handler.stragglers, worker_id_of(run.thin.engine.incarnation)  # type: ignore[attr-defined]
-    run.cut(run.thin)
-    run.go(run.limits.slot_ttl_s / 2)
+    run = SlowLink()
+    run.run_until_straggler()
+    stragglers, worker = run.machine.handler.stragglers, worker_id_of(run.slow_worker.engine.incarnation)  # type: ignore[attr-defined]
+    run.cut(run.slow_worker)
+    run.run_for(run.limits.slot_ttl_s / 2)
     assert worker in stragglers
-    run.go(run.limits.slot_ttl_s / 2)
+    run.run_for(run.limits.slot_ttl_s / 2)
     assert worker not in stragglers
-    run.connect(run.thin)
-    run.go(5)
-    run.until_aside()
-    run.thin.send([Leave(LeaveReason.LEFT)])
-    while run.thin.stream is not None and run.thin.stream.up:
-        run.deliver_up(run.thin)
+    run.connect(run.slow_worker)
+    run.run_for(5)
+    run.run_until_straggler()
+    run.slow_worker.send([Leave(LeaveReason.LEFT)])
+    while run.slow_worker.stream is not None and run.slow_worker.stream.up:
+        run.deliver_up(run.slow_worker)
     assert worker not in stragglers
 
 
 @pytest.mark.slow
 def test_straggler_is_not_promoted_if_the_other_workers_return_in_time() -> None:
-    run = Road()
-    run.until_aside()
-    for worker in run.quick:
+    run = SlowLink()
+    run.run_until_straggler()
+    for worker in run.fast_workers:
         run.cut(worker)
-    run.go(LEASE_S / 2)
-    for worker in run.quick:
+    run.run_for(LEASE_S / 2)
+    for worker in run.fast_workers:
         run.connect(worker)
     for _ in range(20):  # During this long round the workers only send heartbeats.
         run.pass_time(LEASE_S / 20)
@@ -324,27 +324,27 @@ def test_straggler_is_not_promoted_if_the_other_workers_return_in_time() -> None
         run.drain()
     due = run.machine.next_wakeup()
     assert due is None or due > run.now  # No expired deadline remains.
-    run.go(LEASE_S)
-    assert run.member(run.thin).state is MemberState.STRAGGLER
+    run.run_for(LEASE_S)
+    assert run.member(run.slow_worker).state is MemberState.STRAGGLER
 
 
 def test_straggler_is_promoted_when_all_other_workers_are_gone() -> None:
-    run = Road()
-    run.until_aside()
-    for worker in run.quick:
+    run = SlowLink()
+    run.run_until_straggler()
+    for worker in run.fast_workers:
         run.crash(worker)
     rounds = run.replica.position.round
-    run.go(LEASE_S - 5)
-    assert run.member(run.thin).state is MemberState.STRAGGLER  # The other workers may still return.
-    run.go(20)
-    assert run.member(run.thin).state is MemberState.ACTIVE, run.describe()
+    run.run_for(LEASE_S - 5)
+    assert run.member(run.slow_worker).state is MemberState.STRAGGLER  # The other workers may still return.
+    run.run_for(20)
+    assert run.member(run.slow_worker).state is MemberState.ACTIVE, run.describe()
     assert run.replica.position.round > rounds
-    run.exchange(run.thin)
+    run.exchange(run.slow_worker)
     # The asynchronous updates must precede the worker's next synchronous round, so that a new server can infer them.
-    assert run.thin.engine.anchor.inclusion.entries() == run.replica.inclusion.entries()
+    assert run.slow_worker.engine.anchor.inclusion.entries() == run.replica.inclusion.entries()
     run.stop()
-    run.go(20)
-    assert run.thin.live.tobytes() == run.replica.vector.tobytes()
+    run.run_for(20)
+    assert run.slow_worker.live.tobytes() == run.replica.vector.tobytes()
 
 
 @pytest.mark.parametrize(
@@ -357,24 +357,24 @@ def test_straggler_is_promoted_when_all_other_workers_are_gone() -> None:
     ids=str,
 )
 def test_a_slow_link_does_not_stall_rounds_of_a_fixed_size(config: dict[str, object]) -> None:
-    run = Road(**config)
-    run.until_aside()
+    run = SlowLink(**config)
+    run.run_until_straggler()
     before = run.replica.position.round
-    run.go(5 * SLOW_S)
+    run.run_for(5 * SLOW_S)
     assert run.replica.position.round - before > 20
-    run.end_with_one_model()
+    run.finish_and_check_models()
 
 
 def test_straggler_replica_is_file_backed_if_the_model_is_too_large(tmp_path: Path) -> None:
-    run = Road(
+    run = SlowLink(
         sizes=TransferSizes(memory=MemoryLimits(straggler_memory_size=39)),
         limits={"file_allocator": lambda size: allocate_file_backed(size, tmp_path)},
     )
-    run.until_aside()
-    aggregator = run.member(run.thin).straggler_aggregator
+    run.run_until_straggler()
+    aggregator = run.member(run.slow_worker).straggler_aggregator
     assert aggregator is not None
     assert isinstance(aggregator.replica.vector.base, np.memmap)
-    run.end_with_one_model()
+    run.finish_and_check_models()
 
 
 @pytest.mark.parametrize(
@@ -386,9 +386,9 @@ def test_straggler_replica_is_file_backed_if_the_model_is_too_large(tmp_path: Pa
     ],
 )
 def test_log_explains_once_why_a_slow_worker_cannot_be_demoted(settings: dict[str, Any], reason: str) -> None:
-    run = Road(**settings)
-    run.go(30 * SLOW_S)
-    assert run.member(run.thin).state is MemberState.ACTIVE
+    run = SlowLink(**settings)
+    run.run_for(30 * SLOW_S)
+    assert run.member(run.slow_worker).state is MemberState.ACTIVE
     [line] = [e.text for e in run.events if isinstance(e, LogLine) and "delays every round" in e.text]
     assert line.startswith("worker w2 ")
     assert reason in line
@@ -396,12 +396,12 @@ def test_log_explains_once_why_a_slow_worker_cannot_be_demoted(settings: dict[st
 
 def test_joining_worker_that_cannot_follow_the_rounds_gets_the_model_as_a_straggler() -> None:
     """The aggregates of the synchronous rounds alone would saturate its link."""
-    run = Road(dimension=10_000, sizes=TransferSizes(snapshot_chunk_size=1000, min_snapshot_chunk_size=1000))
-    run.until_aside()
+    run = SlowLink(num_parameters=10_000, sizes=TransferSizes(snapshot_chunk_size=1000, min_snapshot_chunk_size=1000))
+    run.run_until_straggler()
     late = run.add_worker("late")
     run.connect(late)
     for _ in range(200):
-        run.go(SLOW_S / 2)
+        run.run_for(SLOW_S / 2)
         run.deliver_up(late)
         run.deliver_down(late)
         if late.engine.initialized:
@@ -412,95 +412,95 @@ def test_joining_worker_that_cannot_follow_the_rounds_gets_the_model_as_a_stragg
 
 def test_open_round_includes_an_async_update() -> None:
     """This also holds if the update creates the run's first residual."""
-    run = Road(wire_dtype=WireDtype.FLOAT32)
+    run = SlowLink(wire_dtype=WireDtype.FLOAT32)
     while run.machine.residual is None:
-        run.go(QUICK_S)
+        run.run_for(FAST_S)
     current, residual = run.machine.current_round, run.machine.residual
     assert current is not None
     assert residual.any()
     while run.machine.current_round is current:
-        run.go(QUICK_S)
+        run.run_for(FAST_S)
     assert not residual[current.indexer].any()
 
 
 def test_straggler_is_promoted_when_its_link_recovers() -> None:
-    run = Road(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
+    run = SlowLink(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     initial = run.workers[0].live.copy()
-    run.until_aside()
-    run.slow_s = 2 * QUICK_S
-    run.go(10)
-    assert run.member(run.thin).state is MemberState.ACTIVE
-    missed = run.member(run.thin).stats.rounds_missed
-    run.go(5)
-    assert run.member(run.thin).stats.rounds_missed == missed
-    np.testing.assert_allclose(run.held, initial + run.learned, atol=1e-3)
+    run.run_until_straggler()
+    run.slow_s = 2 * FAST_S
+    run.run_for(10)
+    assert run.member(run.slow_worker).state is MemberState.ACTIVE
+    missed = run.member(run.slow_worker).stats.rounds_missed
+    run.run_for(5)
+    assert run.member(run.slow_worker).stats.rounds_missed == missed
+    np.testing.assert_allclose(run.model_plus_residual, initial + run.contributed_mean, atol=1e-3)
 
 
 def test_second_demotion_may_reuse_async_round_numbers() -> None:
     """While the other workers are stalled, the straggler's round numbers overtake those of the run."""
-    run = Road()
-    while run.member(run.thin).state is not MemberState.STRAGGLER:
-        run.go(QUICK_S)
-    others, run.quick, run.slow_s = run.quick, [], QUICK_S
-    run.go(5)
-    straggler_round = max(record.plan.round for record in run.thin.engine.contribution_log.all_records())
+    run = SlowLink()
+    while run.member(run.slow_worker).state is not MemberState.STRAGGLER:
+        run.run_for(FAST_S)
+    others, run.fast_workers, run.slow_s = run.fast_workers, [], FAST_S
+    run.run_for(5)
+    straggler_round = max(record.plan.round for record in run.slow_worker.engine.contribution_log.all_records())
     assert straggler_round > run.replica.position.round + 10
-    run.quick = others
-    run.go(3 * QUICK_S)
-    assert run.member(run.thin).state is MemberState.ACTIVE
+    run.fast_workers = others
+    run.run_for(3 * FAST_S)
+    assert run.member(run.slow_worker).state is MemberState.ACTIVE
     run.slow_s = SLOW_S
-    while run.member(run.thin).state is not MemberState.STRAGGLER:
-        run.go(QUICK_S)
+    while run.member(run.slow_worker).state is not MemberState.STRAGGLER:
+        run.run_for(FAST_S)
     assert run.replica.position.round < straggler_round
-    included = run.thin.engine.contribution_log.included
-    run.go(20)
-    assert run.thin.engine.contribution_log.included > included + 3
+    included = run.slow_worker.engine.contribution_log.included
+    run.run_for(20)
+    assert run.slow_worker.engine.contribution_log.included > included + 3
 
 
 def test_final_round_waits_for_the_stragglers_last_progress() -> None:
-    run = Road(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
+    run = SlowLink(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     initial = run.workers[0].live.copy()
-    run.until_aside()
-    run.go(5)
-    run.end_with_one_model()
+    run.run_until_straggler()
+    run.run_for(5)
+    run.finish_and_check_models()
     learned = initial + sum(w.progress for w in run.workers) / 3
     np.testing.assert_allclose(run.replica.vector, learned, atol=1e-3)
 
 
 def test_final_round_waits_for_a_straggler_that_missed_a_round() -> None:
-    run = Road()
-    run.until_aside()
-    run.member(run.thin).is_contributing = False  # This is the state after a missed round.
-    run.end_with_one_model()
-    assert Records.of(run).audited().failures == []
+    run = SlowLink()
+    run.run_until_straggler()
+    run.member(run.slow_worker).is_contributing = False  # This is the state after a missed round.
+    run.finish_and_check_models()
+    assert AuditRecords.from_cluster(run).run_audit().failures == []
 
 
 def test_final_round_waits_for_a_straggler_at_most_the_round_timeout() -> None:
-    run = Road()
-    run.until_aside()
+    run = SlowLink()
+    run.run_until_straggler()
     run.machine.limits = run.machine.aggregator.limits = replace(run.limits, round_timeout_s=30.0)  # type: ignore[union-attr]
-    run.go(5)
+    run.run_for(5)
     run.slow_s = 25.0  # Its last progress now takes minutes.
     run.stop()
-    run.go(40)
-    assert all(w.finished for w in run.quick)
-    run.until_finished()
-    assert run.thin.live.tobytes() == run.replica.vector.tobytes()
+    run.run_for(40)
+    assert all(w.finished for w in run.fast_workers)
+    run.run_until_finished()
+    assert run.slow_worker.live.tobytes() == run.replica.vector.tobytes()
 
 
 def test_straggler_ends_with_the_global_model_after_several_final_rounds() -> None:
     """Its last progress is applied before the first final round, so it takes no part in the others."""
-    run = Road(sizes=SMALL)
-    run.until_aside()
-    run.end_with_one_model()
+    run = SlowLink(sizes=SMALL)
+    run.run_until_straggler()
+    run.finish_and_check_models()
     assert [entry.plan.kind for entry in run.replica.history.last(2)] == [RoundKind.FINAL] * 2
 
 
 def test_worker_with_slow_first_steps_is_not_demoted() -> None:
     """A worker stages no snapshot until it knows its step time. Its empty contributions are no evidence either."""
     automatic = {"selection": None, "local_steps": None}
-    server = Desk(
-        dimension=64,
+    server = ScriptedServer(
+        num_parameters=64,
         config=automatic,
         limits={"min_workers": 2},
         sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),
@@ -518,8 +518,8 @@ def test_worker_with_slow_first_steps_is_not_demoted() -> None:
 @pytest.mark.parametrize(("slow_rounds", "state"), [(3, MemberState.ACTIVE), (20, MemberState.STRAGGLER)])
 def test_very_large_model_needs_many_slow_rounds_for_a_demotion(slow_rounds: int, state: MemberState) -> None:
     automatic = {"selection": None, "local_steps": None}
-    server = Desk(
-        dimension=64,
+    server = ScriptedServer(
+        num_parameters=64,
         config=automatic,
         limits={"min_workers": 2},
         sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),

@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 import pytest
-from cluster import Cluster, cluster_of
-from scripted_server import RUN, Desk, layout
+from cluster import Cluster, make_cluster
+from scripted_server import RUN_ID, ScriptedServer, layout
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
@@ -42,7 +42,7 @@ from loscar_core.server.phases.base import ServerPhase
 def test_final_rounds_cover_the_entire_model(
     wire_dtype: WireDtype, final_dtype: WireDtype, large_model_size: int, rounds: int
 ) -> None:
-    run = cluster_of(
+    run = make_cluster(
         3,
         sizes=TransferSizes(memory=MemoryLimits(large_model_size=large_model_size)),
         density=0.1,
@@ -77,7 +77,7 @@ def test_final_round_of_an_int2_run_uses_int4_after_many_sweeps() -> None:
 
 
 def test_local_models_stay_distinct_without_a_final_round() -> None:
-    run = cluster_of(3, density=0.1, final_round=FinalRound.NONE)
+    run = make_cluster(3, density=0.1, final_round=FinalRound.NONE)
     run.run()
     run.check_end()
     assert len({w.live.tobytes() for w in run.workers}) == 3
@@ -86,7 +86,7 @@ def test_local_models_stay_distinct_without_a_final_round() -> None:
 
 
 def test_run_ends_after_its_duration() -> None:
-    server = Desk(config={"duration_s": 100.0, "final_round": FinalRound.NONE}).start(1)
+    server = ScriptedServer(config={"duration_s": 100.0, "final_round": FinalRound.NONE}).start(1)
     t0 = server.now
     server.now = t0 + 99
     server.contribute(1)
@@ -100,7 +100,7 @@ def test_run_ends_after_its_duration() -> None:
 
 @pytest.mark.parametrize("by", ["a worker", "the operator"])
 def test_run_ends_on_a_stop_request(by: str) -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     if by == "a worker":
         server.send(2, StopRun("max steps"))
     else:
@@ -118,7 +118,7 @@ def test_run_ends_on_a_stop_request(by: str) -> None:
 @pytest.mark.parametrize("num_false_reports", [1, 3])
 def test_briefly_false_step_count_does_not_advance_the_run(num_false_reports: int) -> None:
     """With --max-steps, every learning rate follows the step count of the fastest worker."""
-    server = Desk(config={"max_steps": 100}).start(1, 2)
+    server = ScriptedServer(config={"max_steps": 100}).start(1, 2)
 
     def report_steps(peer: int, steps: int) -> int:
         server.send(peer, Heartbeat(0, 0, WorkerReport(steps=steps)))
@@ -137,7 +137,7 @@ def test_briefly_false_step_count_does_not_advance_the_run(num_false_reports: in
 
 def test_worker_with_a_conflicting_final_replica_is_not_counted_as_synced() -> None:
     """A worker returns after the end with a different model at the last position."""
-    server = Desk(config={"rounds": 2}).start(1, 2)
+    server = ScriptedServer(config={"rounds": 2}).start(1, 2)
     while server.machine.phase is not ServerPhase.FINISHED:
         for peer in 1, 2:
             server.contribute(peer)
@@ -157,7 +157,7 @@ def test_worker_with_a_conflicting_final_replica_is_not_counted_as_synced() -> N
 
 def test_persistently_false_step_count_advances_the_run_only_gradually() -> None:
     """The worker is indistinguishable from a fast machine that resumed from a checkpoint."""
-    server = Desk(config={"max_steps": 10**6}).start(1, 2)
+    server = ScriptedServer(config={"max_steps": 10**6}).start(1, 2)
     fractions = []
     for _ in range(20):
         server.tick(server.now + 2.0)
@@ -170,7 +170,7 @@ def test_persistently_false_step_count_advances_the_run_only_gradually() -> None
     assert fractions[-1] >= 1.0
 
 
-def report_done(server: Desk, peer: int, done: bool = True) -> int:
+def report_done(server: ScriptedServer, peer: int, done: bool = True) -> int:
     """Report whether `peer` has finished training, and return the number of workers that the server waits for."""
     server.send(peer, Heartbeat(0, 0, WorkerReport(done=done)))
     reply = server.last(peer, HeartbeatReply)
@@ -179,7 +179,7 @@ def report_done(server: Desk, peer: int, done: bool = True) -> int:
 
 
 def test_run_ends_when_all_workers_have_finished_training() -> None:
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     assert [report_done(server, 1), report_done(server, 2), report_done(server, 3, False)] == [2, 1, 0]
     assert server.machine.stop_reason is None
     assert report_done(server, 3) == 0
@@ -197,7 +197,7 @@ def test_run_ends_when_all_workers_have_finished_training() -> None:
 
 
 def test_run_does_not_end_while_a_disconnected_worker_may_return() -> None:
-    server = Desk(limits={"recovery_timeout_s": 60.0}).start(1, 2)
+    server = ScriptedServer(limits={"recovery_timeout_s": 60.0}).start(1, 2)
     server.drop(2)
     server.now += 59
     report_done(server, 1)
@@ -213,7 +213,7 @@ def test_run_does_not_end_while_a_disconnected_worker_may_return() -> None:
 
 
 def test_worker_that_joins_after_the_end_gets_the_final_model() -> None:
-    run = cluster_of(2, density=0.2, rounds=4)
+    run = make_cluster(2, density=0.2, rounds=4)
     run.run()
     late = run.add_worker("late", seed=77)
     run.connect(late)
@@ -225,12 +225,12 @@ def test_worker_that_joins_after_the_end_gets_the_final_model() -> None:
 
 
 def test_worker_with_another_model_is_told_that_the_run_has_finished() -> None:
-    server = Desk(config={"rounds": 1, "final_round": FinalRound.NONE}).start(1)
+    server = ScriptedServer(config={"rounds": 1, "final_round": FinalRound.NONE}).start(1)
     server.hello(2, layout=layout(9))
     assert isinstance(server.error(2), ModelMismatchError)
     server.contribute(1)
     server.hello(3, layout=layout(9))
-    assert str(server.error(3)) == f"run {RUN.hex()} has finished, and it trained a different model"
+    assert str(server.error(3)) == f"run {RUN_ID.hex()} has finished, and it trained a different model"
 
 
 def stopping_cluster(n: int, **limits: float) -> Cluster:
@@ -244,7 +244,7 @@ def stopping_cluster(n: int, **limits: float) -> Cluster:
     run = Cluster(n, RunConfig(seed=5, wire_dtype=WireDtype.FLOAT32, density=0.05), limits=ServerLimits(n, **settings))
     run.connect_all()
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 6)
-    run.carry_out(run.machine, run.machine.request_stop("enough", run.now))
+    run.apply_effects(run.machine, run.machine.request_stop("enough", run.now))
     return run
 
 
@@ -257,7 +257,7 @@ def assert_no_progress_lost(run: Cluster) -> None:
     run.check_end()
     last = run.check_server(run.machine)
     for worker in run.workers:
-        included = last.own[worker.engine.incarnation]
+        included = last.included_sum[worker.engine.incarnation]
         np.testing.assert_allclose(included, worker.progress, atol=1e-4, err_msg=worker.name)
 
 
@@ -301,7 +301,7 @@ def test_stopping_run_without_workers_ends_after_the_recovery_timeout() -> None:
 
 def test_final_round_waits_longer_for_a_slow_worker_than_training_rounds() -> None:
     """Progress that misses a training round is sent later, but no round follows the final round."""
-    server = Desk(limits={"round_timeout_s": 100.0}).start(1, 2, 3)
+    server = ScriptedServer(limits={"round_timeout_s": 100.0}).start(1, 2, 3)
     for _ in range(4):
         for peer in 1, 2, 3:
             server.contribute(peer)
@@ -316,7 +316,7 @@ def test_final_round_waits_longer_for_a_slow_worker_than_training_rounds() -> No
     assert server.logged(fx.RoundCommitted)[-1].included == (0, 1, 2)
 
 
-def run_until_finished(server: Desk, *peers: int, timeout_s: float) -> float:
+def run_until_finished(server: ScriptedServer, *peers: int, timeout_s: float) -> float:
     """Advance time, with heartbeats from `peers`, until the run finishes. Return the elapsed seconds."""
     start_s = server.now
     while server.machine.phase is not ServerPhase.FINISHED:
@@ -331,7 +331,7 @@ def run_until_finished(server: Desk, *peers: int, timeout_s: float) -> float:
 
 @pytest.mark.parametrize("member", ["never ready", "silent"])
 def test_run_ends_although_its_only_member_contributes_nothing(member: str) -> None:
-    server = Desk(limits={"worker_timeout_s": 15.0, "round_timeout_s": 100.0}).start(1, 2)
+    server = ScriptedServer(limits={"worker_timeout_s": 15.0, "round_timeout_s": 100.0}).start(1, 2)
     if member == "never ready":
         server.drop(2)
         server.hello(2, "another")
@@ -342,7 +342,7 @@ def test_run_ends_although_its_only_member_contributes_nothing(member: str) -> N
 
 def test_worker_still_receiving_the_model_is_notified_of_the_end() -> None:
     """The run ends because no worker could contribute to the final round in time."""
-    server = Desk(limits={"round_timeout_s": 100.0}).start(1)
+    server = ScriptedServer(limits={"round_timeout_s": 100.0}).start(1)
     server.contribute(1)
     server.stop()
     server.contribute(1)  # This commits round 2.
@@ -357,7 +357,9 @@ def test_worker_still_receiving_the_model_is_notified_of_the_end() -> None:
 @pytest.mark.parametrize("both", [False, True])
 def test_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> None:
     """Streams break after the first bucket is aggregated. The other buckets still include every worker."""
-    server = Desk(dimension=6, sizes=SMALL, config={"rounds": 1}, limits={"round_timeout_s": 100.0}).start(1, 2)
+    server = ScriptedServer(
+        num_parameters=6, sizes=SMALL, config={"rounds": 1}, limits={"round_timeout_s": 100.0}
+    ).start(1, 2)
     for peer in 1, 2:
         server.contribute(peer)
     assert server.machine.current_round is not None
@@ -384,8 +386,10 @@ def test_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> None:
 
 def test_ready_worker_that_never_contributes_delays_the_end_only_once() -> None:
     """A large model ends with many final rounds."""
-    server = Desk(
-        dimension=32, limits={"round_timeout_s": 100.0}, sizes=TransferSizes(memory=MemoryLimits(large_model_size=2))
+    server = ScriptedServer(
+        num_parameters=32,
+        limits={"round_timeout_s": 100.0},
+        sizes=TransferSizes(memory=MemoryLimits(large_model_size=2)),
     ).start(1, 2, 3)
     server.stop()
     start_s = server.now
@@ -401,11 +405,11 @@ def test_ready_worker_that_never_contributes_delays_the_end_only_once() -> None:
 
 def test_final_round_reopens_once_for_all_returning_workers() -> None:
     """Each reopening makes every worker resend the entire model."""
-    server = Desk().start(1, 2, 3, 4, 5)
+    server = ScriptedServer().start(1, 2, 3, 4, 5)
     server.stop()
     for peer in range(1, 6):
         server.contribute(peer)
-    state, opened = server.machine.replica, len(server.got(1, OpenRound))
+    state, opened = server.machine.replica, len(server.received(1, OpenRound))
     assert state is not None
     for peer in 3, 4, 5:
         server.drop(peer)
@@ -424,13 +428,13 @@ def test_final_round_reopens_once_for_all_returning_workers() -> None:
     for peer in 1, 2, 13, 14, 15:
         server.contribute(peer)
     assert server.machine.phase is ServerPhase.FINISHED
-    assert len(server.got(1, OpenRound)) <= opened + 1
+    assert len(server.received(1, OpenRound)) <= opened + 1
     assert server.logged(fx.RoundCommitted)[-1].included == (0, 1, 2, 3, 4)
 
 
 def test_final_round_waits_for_a_worker_that_is_catching_up() -> None:
     """The catch-up has already taken longer than the recovery timeout."""
-    server = Desk(limits={"recovery_timeout_s": 60.0, "round_timeout_s": 100.0}).start(1, 2, 3)
+    server = ScriptedServer(limits={"recovery_timeout_s": 60.0, "round_timeout_s": 100.0}).start(1, 2, 3)
     server.drop(3)
     server.hello(4, "w3", term=1, position=Position(1, 0), term_history=TermHistory())
     for _ in range(3):
@@ -451,21 +455,21 @@ def test_final_round_waits_for_a_worker_that_is_catching_up() -> None:
 
 def test_worker_that_joins_in_the_final_round_triggers_no_snapshot_request() -> None:
     """Another worker's progress is as large as the model, and the final round delivers it anyway."""
-    server = Desk(dimension=32, config={"selection": SelectionKind.SWEEP, "density": 0.1}).start(1, 2)
+    server = ScriptedServer(num_parameters=32, config={"selection": SelectionKind.SWEEP, "density": 0.1}).start(1, 2)
     server.stop()
     for peer in 1, 2:
         server.contribute(peer)
-    num_requests = len(server.got(1, SnapshotRequest) + server.got(2, SnapshotRequest))
+    num_requests = len(server.received(1, SnapshotRequest) + server.received(2, SnapshotRequest))
     server.hello(3)
     server.ready(3)
-    assert len(server.got(1, SnapshotRequest) + server.got(2, SnapshotRequest)) == num_requests
+    assert len(server.received(1, SnapshotRequest) + server.received(2, SnapshotRequest)) == num_requests
 
 
 def test_final_round_work_is_linear_in_the_number_of_disconnected_workers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     count = 60
-    server = Desk(limits={"min_workers": count}).start(*range(1, count + 1))
+    server = ScriptedServer(limits={"min_workers": count}).start(*range(1, count + 1))
     num_lookups, original = 0, Member.worker_id.fget  # type: ignore[attr-defined]
 
     def counted(member: Member) -> bytes:
@@ -486,7 +490,7 @@ def test_final_round_work_is_linear_in_the_number_of_disconnected_workers(
 
 
 def test_final_round_does_not_wait_for_a_worker_that_left() -> None:
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     server.stop()
     server.send(3, Leave(LeaveReason.LEFT))
     for _ in range(2):
@@ -500,7 +504,7 @@ def test_progress_made_during_an_outage_keeps_the_original_divisor() -> None:
 
     Its progress during the outage counts as one of three. After that, only connected workers count.
     """
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     for peer in 1, 2, 3:
         server.contribute(peer, 0.0)
     for peer in 1, 2, 3:
@@ -528,10 +532,10 @@ def test_stop_request_survives_a_server_crash() -> None:
 
 
 def test_shutdown_commits_nothing_and_sends_goodbyes() -> None:
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     for peer in 1, 2:
         server.contribute(peer)
-    server._carry(server.machine.shut_down(server.now))
+    server._apply_effects(server.machine.shut_down(server.now))
     assert server.round == 0
     for peer in 1, 2, 3:
         goodbye = server.closed[peer].goodbye

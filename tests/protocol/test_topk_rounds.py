@@ -12,7 +12,7 @@ from cluster import Cluster, SimWorker
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from recovery_scenarios import replica_report, server_after_rounds
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.rice_coding import encode_indices
@@ -55,11 +55,15 @@ TOPK: dict[str, Any] = {"selection": SelectionKind.TOPK, "coordinates": K}
 SIZES = TransferSizes(top_k_bucket_size=16)
 
 
-def start_server(*peers: int, sizes: TransferSizes = SIZES, **config: Any) -> Desk:
-    return Desk(dimension=D, config=TOPK | config, limits={"round_timeout_s": 50.0}, sizes=sizes).start(*peers)
+def start_server(*peers: int, sizes: TransferSizes = SIZES, **config: Any) -> ScriptedServer:
+    return ScriptedServer(num_parameters=D, config=TOPK | config, limits={"round_timeout_s": 50.0}, sizes=sizes).start(
+        *peers
+    )
 
 
-def contribution_messages(server: Desk, delta: np.ndarray, message_bytes: int = 1 << 18) -> list[Contribution]:
+def contribution_messages(
+    server: ScriptedServer, delta: np.ndarray, message_bytes: int = 1 << 18
+) -> list[Contribution]:
     """Return the messages that a worker with progress `delta` sends for the open round."""
     current = server.machine.current_round
     assert current is not None
@@ -112,7 +116,7 @@ def test_digest_depends_on_the_indices() -> None:
     """Equal values at different coordinates give different digests, even if all model values are equal."""
     digests = []
     for at in (3, 4):
-        server = Desk(dimension=D, sizes=SIZES, config=TOPK | {"coordinates": 1})
+        server = ScriptedServer(num_parameters=D, sizes=SIZES, config=TOPK | {"coordinates": 1})
         server.vector[:] = 1.0
         server.start(1)
         delta = np.zeros(D, np.float32)
@@ -137,7 +141,7 @@ def test_empty_bucket_is_sent_as_an_empty_message() -> None:
     assert server.machine.current_round.fully_contributed_slots() == set()
     server.send(1, messages[2])
     assert server.round == 1
-    aggregates = server.got(1, AggregateChunk)
+    aggregates = server.received(1, AggregateChunk)
     assert [(a.bucket, a.total, decode_bitmap(a.included)) for a in aggregates] == [
         (0, 0, [0]),
         (1, 0, [0]),
@@ -153,7 +157,7 @@ def test_buckets_are_aggregated_without_a_late_worker() -> None:
     server.send(2, second[0])
     server.tick(server.now + 51.0)
     assert server.round == 1
-    assert [decode_bitmap(a.included) for a in server.got(1, AggregateChunk)] == [[0, 1], [0], [0]]
+    assert [decode_bitmap(a.included) for a in server.received(1, AggregateChunk)] == [[0, 1], [0], [0]]
     for message in second[1:]:
         server.send(2, message)  # These arrive too late, which is not an error.
     assert server.error(2) is None
@@ -291,9 +295,7 @@ def test_incomplete_contribution_is_resent_after_a_reconnection() -> None:
         server.send(1, message)
     hello = server.member(1).hello
     server.drop(1)
-    server.hello(
-        4, hello.name, term=1, position=server.position, digest=state_checksum(server.vector, server.statistics)
-    )
+    server.hello(4, hello.name, term=1, position=server.position, digest=state_checksum(server.vector, server.buffers))
     for message in good:
         server.send(4, message)
         server.send(2, message)
@@ -350,8 +352,8 @@ def contribute_to_first_round(run: Cluster) -> SimWorker:
     run.drain()
     for worker in run.workers:
         worker.step()
-        worker.gather()
-        run.hand_over(worker)
+        worker.take_snapshot()
+        run.run_io_callbacks(worker)
     for worker in run.workers:
         while worker.stream is not None and worker.stream.up:
             run.deliver_up(worker)
@@ -461,13 +463,13 @@ def test_contribution_record_matches_the_decoded_messages(
 def test_update_reports_the_coordinates_whose_progress_was_sent() -> None:
     """An included contribution covers its selection, or the entire model if there was no other progress."""
     run = cluster_of(1)
-    run.watchful = False  # The test changes the weights directly.
+    run.check_continuously = False  # The test changes the weights directly.
     first = run.workers[0]
     run.drain()
     for progress, covers in ((D, "selection"), (K - 1, "everything")):
         first.live[:progress] += 1.0
-        first.gather()
-        run.hand_over(first)
+        first.take_snapshot()
+        run.run_io_callbacks(first)
         run.drain()
         update = first.updates[-1]
         assert isinstance(update, AggregateUpdate)
@@ -588,7 +590,7 @@ def test_recovery_with_an_unusable_config_rejects_the_worker_as_retriable() -> N
     """The offered configuration does not fit the model: the worker is rejected, but may try again."""
     config = RunConfig(**TOPK | {"coordinates": 10**6})
     report = replica_report(server_after_rounds(5, 1, 2, 3, value=1.0)) | {"config": config}
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1, "w1", **report)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
     assert server.last(1, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from cluster import Cluster
 from recovery_scenarios import replica_report, server_after_rounds
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
@@ -50,7 +50,7 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_count_against_the_quorum()
     limits = ServerLimits(
         min_workers=3, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=60.0, start_delay_s=0.5
     )
-    run = Cluster(3, RunConfig(density=1.0, local_steps=1), limits=limits, booked=False)
+    run = Cluster(3, RunConfig(density=1.0, local_steps=1), limits=limits, with_oracle=False)
     run.connect_all()
     run.run(until=lambda: all(w.engine.anchor.position.round >= 5 for w in run.workers))
     run.kill_server()
@@ -62,7 +62,7 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_count_against_the_quorum()
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round == 2)
     for worker in run.workers[:2]:
         run.cut(worker)
-    run.retried, run.workers = (RejectedError,), old
+    run.retried_errors, run.workers = (RejectedError,), old
     run.events.clear()
     for _ in range(4):
         for worker in old:
@@ -81,7 +81,7 @@ def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
 
     The fifth worker stopped much earlier, so its report must not substitute for that of the late third worker.
     """
-    server = Desk().start(1, 2, 3, 4, 5)
+    server = ScriptedServer().start(1, 2, 3, 4, 5)
     report = {}
     for rounds, peers in (1, (1, 2, 3, 4, 5)), (3, (1, 2, 3, 4)), (1, (1, 2, 3, 4)):
         for _ in range(rounds):
@@ -92,7 +92,7 @@ def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
             server.drop(5)
     assert [h["members"] for h in report.values()] == [5, 4, 4]
     report[1]["members"] = 4  # Pretend that another worker was absent in that round.
-    restarted = Desk()
+    restarted = ScriptedServer()
     for peer, round_ in (5, 1), (4, 4), (1, 5), (2, 5):
         restarted.hello(peer, **report[round_])
         assert restarted.machine.phase is ServerPhase.RECOVERING

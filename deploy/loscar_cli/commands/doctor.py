@@ -26,7 +26,7 @@ from loscar_cli.extras import install_hint
 from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, ResourceError, VersionMismatchError
-from loscar_core.units import size
+from loscar_core.units import format_bytes
 
 if TYPE_CHECKING:
     from loscar_proto.rpc.auth import ClientSecurity
@@ -47,7 +47,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--task", help="check that this task and its data can be loaded")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory with the task's data")
     parser.add_argument("--output", metavar="DIR", type=Path, help="check that this directory is writable")
-    options.add_json(parser)
+    options.add_json_option(parser)
     options.add_client_security(parser)
 
 
@@ -222,7 +222,7 @@ def check_output_dir(output: Path) -> str:
     except OSError as error:
         error_type = ResourceError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ConfigError
         raise error_type(f"{existing} cannot be written: {error.strerror}") from None
-    text = f"{existing} can be written, {size(free)} are free"
+    text = f"{existing} can be written, {format_bytes(free)} are free"
     if free < MIN_FREE_DISK_BYTES:
         raise CheckWarning(text)
     return text

@@ -19,7 +19,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="write --output as a directory for Hugging Face's from_pretrained, copying the configuration and "
         "tokenizer from this directory (such as a worker's latest checkpoint) or Hub model",
     )
-    options.add_json(parser)
+    options.add_json_option(parser)
     options.add_client_security(parser)
 
 

@@ -28,11 +28,11 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--allow-stop", action="store_true", help=text)
     text = "revoke the join URLs with this name and disconnect their workers"
     parser.add_argument("--revoke", metavar="NAME", help=text)
-    options.add_json(parser)
+    options.add_json_option(parser)
 
 
 def run(args: Namespace) -> int:
-    from loscar_cli.tls.join_urls import default_state_dir, format_join_help, open_issuer
+    from loscar_cli.tls.join_urls import default_state_dir, format_join_help, load_join_url_issuer
 
     if args.expires is not None:
         require_plausible_clock("the join URL")
@@ -43,7 +43,7 @@ def run(args: Namespace) -> int:
     )
     directory = args.directory or default_state_dir(50051)
     _wait_for_server(directory)
-    issuer = open_issuer(directory)
+    issuer = load_join_url_issuer(directory)
     if args.revoke is not None:
         issuer.revoke(args.revoke)
         if args.json:

@@ -15,20 +15,20 @@ from loscar_cli.ray_options import RayOptions, read_ray_options
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
-    from loscar_cli.launch.local import RunPlan
+    from loscar_cli.launch.local import LocalRunConfig
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--output", metavar="DIR", type=Path, help="run directory (default: a new one under runs/)")
     parser.add_argument("--keep-models", action="store_true", help="also save each worker's final local model")
-    options.add_dashboard(parser)
-    options.add_trackers(parser)
-    options.add_json(parser, "print the summary as JSON, progress on standard error")
-    options.add_machines(parser)
-    options.add_task(parser, per_worker=True)
+    options.add_dashboard_option(parser)
+    options.add_tracker_options(parser)
+    options.add_json_option(parser, "print the summary as JSON, progress on standard error")
+    options.add_emulated_worker_options(parser)
+    options.add_task_options(parser, per_worker=True)
     options.add_run_config(parser, "shard")
-    options.add_timeouts(parser)
-    options.add_fields(parser.add_argument_group("Ray cluster"), RayOptions)
+    options.add_timeout_options(parser)
+    options.add_dataclass_options(parser.add_argument_group("Ray cluster"), RayOptions)
 
 
 def run(args: Namespace) -> int:
@@ -57,7 +57,7 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def read_run_plan(args: Namespace) -> RunPlan:
+def read_run_plan(args: Namespace) -> LocalRunConfig:
     """Validate the options of `loscar run` as far as possible without loading the task, and return the plan.
 
     This also fills in the defaults in `args` that depend on other options (see `read_machines`).
@@ -66,13 +66,13 @@ def read_run_plan(args: Namespace) -> RunPlan:
         ConfigError: If a value is invalid.
     """
     from loscar._runner.config import WorkerOptions
-    from loscar_cli.launch.local import RunPlan
+    from loscar_cli.launch.local import LocalRunConfig
     from loscar_core.protocol.config import RunConfig
     from loscar_netem.link_spec import LinkSpec
 
     machines = read_machines(args)
     config = options.read_run_config(args)
-    shared = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
+    shared = options.read_dataclass_options(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
     shared |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1, "drain_timeout_s": 0.0}
     workers = tuple(
         WorkerOptions(
@@ -87,10 +87,10 @@ def read_run_plan(args: Namespace) -> RunPlan:
     )
     server = {**options.explicit_options(RunConfig, args), **options.to_settings(options.read_server_limits(args))}
     links = None if all(link == LinkSpec() for link in machines.links) else machines.links
-    return RunPlan(args, config, server, workers, links, options.read_target_loss(args))
+    return LocalRunConfig(args, config, server, workers, links, options.read_target_loss(args))
 
 
-def check_task(plan: RunPlan) -> None:
+def check_task(plan: LocalRunConfig) -> None:
     """Load a custom task once, so that a broken task fails before any process starts.
 
     Built-in tasks are not loaded here. They can only fail for missing data, which the workers report.

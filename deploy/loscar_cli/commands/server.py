@@ -24,18 +24,20 @@ _CHECKPOINT_OPTIONS = ("checkpoint_dir", "checkpoint_every", "keep_checkpoints",
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    options.add_fields(parser, ServerOptions, exclude=_CHECKPOINT_OPTIONS)
-    options.add_fields(parser, ServerLimits, "init_from_worker", "min_workers")
-    options.add_json(parser, "print the server's addresses as JSON")
+    options.add_dataclass_options(parser, ServerOptions, exclude=_CHECKPOINT_OPTIONS)
+    options.add_dataclass_options(parser, ServerLimits, "init_from_worker", "min_workers")
+    options.add_json_option(parser, "print the server's addresses as JSON")
     parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory for `loscar report`")
-    options.add_dashboard(parser)
-    options.add_monitoring(parser)
+    options.add_dashboard_option(parser)
+    options.add_monitoring_options(parser)
     options.add_run_config(parser)
-    options.add_timeouts(parser)
-    options.add_fields(parser.add_argument_group("checkpoints"), ServerOptions, *_CHECKPOINT_OPTIONS)
+    options.add_timeout_options(parser)
+    options.add_dataclass_options(parser.add_argument_group("checkpoints"), ServerOptions, *_CHECKPOINT_OPTIONS)
     limits = parser.add_argument_group("limits")
-    options.add_fields(limits, ServerLimits, exclude=("min_workers", "init_from_worker", *options.TIMEOUT_OPTIONS))
-    options.add_fields(limits, StreamLimits)
+    options.add_dataclass_options(
+        limits, ServerLimits, exclude=("min_workers", "init_from_worker", *options.TIMEOUT_OPTIONS)
+    )
+    options.add_dataclass_options(limits, StreamLimits)
     options.add_server_security(parser)
 
 
@@ -66,12 +68,12 @@ def run(args: Namespace) -> int:
     tune_malloc_for_server()
     config = options.read_run_config(args)
     server = ServerOptions(
-        **options.read_fields(ServerOptions, args),
+        **options.read_dataclass_options(ServerOptions, args),
         config=config,
         explicit_options=frozenset(options.explicit_options(RunConfig, args)),
         limits=options.read_server_limits(args),
         security=options.read_server_security(args),
-        stream_limits=StreamLimits(**options.read_fields(StreamLimits, args)),
+        stream_limits=StreamLimits(**options.read_dataclass_options(StreamLimits, args)),
     )
     if server.resume and server.checkpoint_dir is None:
         raise ConfigError("--resume needs --checkpoint-dir: the directory to resume from")
@@ -123,7 +125,7 @@ def run(args: Namespace) -> int:
             suffix = "" if endpoint is None else f", metrics at http://{endpoint.address}/metrics"
             suffix += "" if dashboard is None else f", dashboard at {dashboard.url}"
             message = f"listening on {process.address}, run {process.service.machine.run_name}{suffix}"
-            if log_format.stdout_is_collected():
+            if log_format.stdout_goes_to_log_collector():
                 log.info(message)
                 if isinstance(issuer, JoinUrlIssuer):  # The join URL contains a secret, so keep it out of the log.
                     log.info(format_invite_help(issuer, first=True))

@@ -16,8 +16,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--watch", action="store_true", help="update the status until the run finishes")
     parser.add_argument("--verbose", action="store_true", help="also show protocol details, such as rounds and latency")
-    options.add_json(parser)
-    options.add_trackers(parser)
+    options.add_json_option(parser)
+    options.add_tracker_options(parser)
     parser.add_argument("--output", metavar="DIR", type=Path, help="directory for --report-to (default: runs/RUN_ID)")
     options.add_client_security(parser)
 

@@ -34,7 +34,7 @@ COMMAND_OPTIONS = (
 def add_arguments(parser: ArgumentParser) -> None:
     text = "training command; the model that its PyTorch optimizer trains joins the run"
     parser.add_argument("command", nargs="*", default=[], type=_reject_join_url, metavar="-- COMMAND", help=text)
-    options.add_fields(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size"))
+    options.add_dataclass_options(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size"))
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
     text = "split the data of COMMAND's shuffling DataLoader among the workers; all need the same dataset"
     parser.add_argument("--split-data", action="store_true", help=text)
@@ -42,8 +42,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
     text = "write --result and --rounds-log into this run directory for `loscar report`"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
-    options.add_monitoring(parser)
-    options.add_task(parser)
+    options.add_monitoring_options(parser)
+    options.add_task_options(parser)
     parser.set_defaults(task=None)  # A worker must never train the demo by accident.
     options.add_client_security(parser)
 
@@ -79,7 +79,7 @@ def run(args: Namespace) -> int:
 
     if args.download:
         download_task_data(args)
-    values = options.read_fields(WorkerOptions, args)
+    values = options.read_dataclass_options(WorkerOptions, args)
     values["name"] = values["name"] or default_name()
     # A worker that restarts after the run has finished must not write to the completed run directory.
     run_finished = values["save_model"] is not None and read_end_marker(values["save_model"])
@@ -127,7 +127,7 @@ def run_command(args: Namespace) -> int:
     task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
     if unsupported := (options.explicit_options(WorkerOptions, args).keys() | task_only) - {*COMMAND_OPTIONS}:
         raise ConfigError(f"{options.to_flag(min(unsupported))} applies only to a task, not to a command")
-    join_options: dict[str, Any] = options.read_fields(WorkerOptions, args, *COMMAND_OPTIONS)
+    join_options: dict[str, Any] = options.read_dataclass_options(WorkerOptions, args, *COMMAND_OPTIONS)
     servers = join_options.pop("servers")
     join_options["metadata"] = parse_metadata(join_options["metadata"])
     join_options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}

@@ -41,9 +41,9 @@ async def fetch(
     shards = parse_servers(servers, "--server")
     save = save_model
     if config_from is not None:
-        from loscar_cli.export.huggingface import find_source, save_pretrained
+        from loscar_cli.export.huggingface import resolve_config_directory, save_pretrained
 
-        source = find_source(config_from)
+        source = resolve_config_directory(config_from)
         if output.exists() and output.samefile(source):
             raise ConfigError(f"--output {output} is the --config-from directory: choose another one")
         save = partial(save_pretrained, source)

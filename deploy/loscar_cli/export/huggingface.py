@@ -21,7 +21,7 @@ from loscar_proto.system.atomic_files import write_atomic
 CONFIG_PATTERNS = ["*.json", "*.txt", "*.model", "*.jinja"]
 """Glob patterns of a model's configuration and tokenizer files."""
 
-NOT_COPIED = {"trainer_state.json", "model.safetensors.index.json"}
+EXCLUDED_FILE_PATTERNS = {"trainer_state.json", "model.safetensors.index.json"}
 
 MODULES_FILE = "modules.json"
 """The file in which Sentence Transformers lists a model's modules and their directories."""
@@ -29,7 +29,7 @@ MODULES_FILE = "modules.json"
 log = logging.getLogger("loscar")
 
 
-def find_source(name: str) -> Path:
+def resolve_config_directory(name: str) -> Path:
     """Resolve `--config-from` to a local directory with the model's configuration and tokenizer.
 
     `name` is a model directory, a Trainer output directory (whose latest checkpoint is used), or a model on the Hugging
@@ -185,7 +185,7 @@ def _write(
     config_files = {
         file for directory in directories for pattern in CONFIG_PATTERNS for file in directory.glob(pattern)
     }
-    for file in (*weights, *(text for text in config_files if text.name not in NOT_COPIED)):
+    for file in (*weights, *(text for text in config_files if text.name not in EXCLUDED_FILE_PATTERNS)):
         target = output / file.relative_to(source)
         target.parent.mkdir(exist_ok=True)
         write_atomic(target, save(weights[file], {"format": "pt"}) if file in weights else file.read_bytes())

@@ -25,7 +25,7 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.log_rotation import append_to_series
 
-POLL_S = 0.05
+SNAPSHOT_POLL_INTERVAL_S = 0.05
 SNAPSHOT_TIMEOUT_S = 5.0
 
 
@@ -76,7 +76,7 @@ class LiveEvaluator:
         self._num_writers = len(paths)
         self._first_seen_s: dict[int, float] = {}
 
-    def next(self) -> AverageModel | None:
+    def next_average_model(self) -> AverageModel | None:
         """Return the average of the latest round that all workers have written, or None if there is no new such round.
 
         Dead workers and stragglers write no snapshots. After `SNAPSHOT_TIMEOUT_S`, half of the workers are therefore
@@ -129,9 +129,9 @@ def main() -> int:
         return error.exit_code
     best_effort = BestEffortWrites(settings["out"])
     while True:
-        average = evaluator.next()
+        average = evaluator.next_average_model()
         if average is None:
-            time.sleep(POLL_S)
+            time.sleep(SNAPSHOT_POLL_INTERVAL_S)
             continue
         line = json.dumps(evaluator.evaluate(average)) + "\n"
         with best_effort:

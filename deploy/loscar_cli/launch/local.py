@@ -18,7 +18,7 @@ from typing import Any
 from loscar._runner.config import WorkerOptions
 from loscar_cli.launch.processes import ChildProcess, ChildProcesses
 from loscar_cli.monitor.progress_table import ProgressDisplay
-from loscar_cli.monitor.trackers import Trackers, open_trackers
+from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
 from loscar_cli.options import to_settings
 from loscar_cli.run_dir.saved_model import evaluate_model
 from loscar_cli.run_dir.summary import build_summary, format_test_result
@@ -44,16 +44,16 @@ from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.signals import ShutdownSignalHandler
 
-POLL_S = 0.25
+STATUS_POLL_INTERVAL_S = 0.25
 METRICS_EVERY_S = 1.0
 START_TIMEOUT_S = 60.0
 DISK_SPACE_TIMEOUT_S = 600.0
-END_TIMEOUT_S = 60.0
+RUN_FINISH_TIMEOUT_S = 60.0
 EXIT_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class RunPlan:
+class LocalRunConfig:
     """The validated options of `loscar run`.
 
     Attributes:
@@ -73,7 +73,7 @@ class RunPlan:
     target_loss: float | None
 
     @property
-    def names(self) -> list[str]:
+    def worker_names(self) -> list[str]:
         """The workers' names, by slot."""
         return [f"w{i}" for i in range(len(self.workers))]
 
@@ -129,7 +129,11 @@ class RunRecorder:
     """
 
     def __init__(
-        self, run_dir: RunDirectory, progress: ProgressDisplay, trackers: Trackers, target_loss: float | None
+        self,
+        run_dir: RunDirectory,
+        progress: ProgressDisplay,
+        trackers: ExperimentTrackerGroup,
+        target_loss: float | None,
     ) -> None:
         self._run_dir = run_dir
         self._progress = progress
@@ -161,12 +165,16 @@ class LocalRun:
     """Starts, monitors and stops the server, worker and evaluator processes of one run."""
 
     def __init__(
-        self, plan: RunPlan, run_dir: RunDirectory, progress: ProgressDisplay, trackers: Trackers | None = None
+        self,
+        plan: LocalRunConfig,
+        run_dir: RunDirectory,
+        progress: ProgressDisplay,
+        trackers: ExperimentTrackerGroup | None = None,
     ) -> None:
         self._plan = plan
         self._run_dir = run_dir
         self._progress = progress
-        self.recorder = RunRecorder(run_dir, progress, trackers or Trackers({}), plan.target_loss)
+        self.recorder = RunRecorder(run_dir, progress, trackers or ExperimentTrackerGroup({}), plan.target_loss)
         self.shutdown = ShutdownRequest(self._announce_shutdown, self._kill_children)
         self._children = ChildProcesses()
         self._server: ChildProcess | None = None
@@ -202,7 +210,7 @@ class LocalRun:
             plan = self._plan
             return build_summary(
                 plan.config,
-                plan.names,
+                plan.worker_names,
                 self._last_status,
                 self._run_dir,
                 task=plan.workers[0].task,
@@ -216,8 +224,8 @@ class LocalRun:
             await self._children.stop_all()
             if self._link_farm is not None:
                 await self._link_farm.close()
-            for name in self._plan.names:
-                self._run_dir.worker_slots(name).unlink(missing_ok=True)
+            for name in self._plan.worker_names:
+                self._run_dir.worker_file_slots(name).unlink(missing_ok=True)
             self.shutdown.loop = None
 
     def _announce_shutdown(self) -> None:
@@ -266,14 +274,14 @@ class LocalRun:
 
     async def _start_workers(self, targets: list[str]) -> None:
         run_dir = self._run_dir
-        for name, options, target in zip(self._plan.names, self._plan.workers, targets, strict=True):
+        for name, options, target in zip(self._plan.worker_names, self._plan.workers, targets, strict=True):
             worker_options = replace(
                 options,
                 servers=target,
                 result=run_dir.worker_result(name),
                 rounds_log=run_dir.worker_rounds(name),
                 save_local_model=run_dir.worker_model(name) if self._plan.args.keep_models else None,
-                evaluation=run_dir.worker_slots(name) if self._plan.config.eval_every else None,
+                evaluation=run_dir.worker_file_slots(name) if self._plan.config.eval_every else None,
             )
             settings = {**to_settings(worker_options), "task": options.task}
             self._workers.append(await self._children.start("loscar_cli worker", settings, run_dir.log(name)))
@@ -282,7 +290,7 @@ class LocalRun:
         if self._plan.config.eval_every:
             worker = self._plan.workers[0]
             settings = {
-                "slots": [str(self._run_dir.worker_slots(name)) for name in self._plan.names],
+                "slots": [str(self._run_dir.worker_file_slots(name)) for name in self._plan.worker_names],
                 "out": str(self._run_dir.evaluations),
                 "task": worker.task,
                 **({} if worker.data_dir is None else {"data_dir": str(worker.data_dir)}),
@@ -322,7 +330,7 @@ class LocalRun:
                     raise InterruptedRunError("interrupted before the run started")
                 await client.stop("interrupted" if self.shutdown.requested else "the target loss is reached")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.shutdown.forced.wait(), POLL_S)
+                await asyncio.wait_for(self.shutdown.forced.wait(), STATUS_POLL_INTERVAL_S)
 
     async def _diagnose_connect_error(self, error: ConnectError) -> LoscarError:
         """Return the cause of a failed call to the server: a forced stop, the server's exit, or else `error` itself."""
@@ -383,13 +391,13 @@ class LocalRun:
                 self._progress.print(
                     f"{reason}; retrying for {DISK_SPACE_TIMEOUT_S / 60:g} minutes; Ctrl+C discards the model"
                 )
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(STATUS_POLL_INTERVAL_S)
 
     async def _wait_for_workers(self) -> None:
-        """Wait up to `END_TIMEOUT_S` for the workers to write their results and exit."""
+        """Wait up to `RUN_FINISH_TIMEOUT_S` for the workers to write their results and exit."""
         waits = [asyncio.create_task(c.wait()) for c in self._workers if c.returncode is None]
         if waits:
-            await asyncio.wait(waits, timeout=END_TIMEOUT_S)
+            await asyncio.wait(waits, timeout=RUN_FINISH_TIMEOUT_S)
 
 
 def _describe_exit(child: ChildProcess) -> str:
@@ -405,10 +413,10 @@ def _child_error(text: str, status: int | None) -> LoscarError:
 
 
 def execute_run(
-    plan: RunPlan,
+    plan: LocalRunConfig,
     *,
     quiet: bool = False,
-    make_run: Callable[[RunPlan, RunDirectory, ProgressDisplay, Trackers], LocalRun] = LocalRun,
+    make_run: Callable[[LocalRunConfig, RunDirectory, ProgressDisplay, ExperimentTrackerGroup], LocalRun] = LocalRun,
 ) -> dict[str, Any]:
     """Run training, evaluate the final model, write summary.json, and return the summary.
 
@@ -463,7 +471,7 @@ def _write_report(run_dir: RunDirectory) -> str:
     return f"`loscar report` did not write a report: {'; '.join(message_and_hint)}"
 
 
-def _print_result(plan: RunPlan, run_dir: RunDirectory, summary: dict[str, Any], num_final_rounds: int) -> None:
+def _print_result(plan: LocalRunConfig, run_dir: RunDirectory, summary: dict[str, Any], num_final_rounds: int) -> None:
     max_idle = max((fraction for fraction in summary["idle_fraction"] if fraction is not None), default=0)
     final_rounds = f" + {num_final_rounds} final" if num_final_rounds else ""
     lines = [

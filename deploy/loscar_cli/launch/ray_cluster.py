@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, cast
 from loscar._runner.config import WorkerOptions
 from loscar_cli import log_format
 from loscar_cli.extras import require_package
-from loscar_cli.launch.local import LocalRun, RunPlan, execute_run
+from loscar_cli.launch.local import LocalRun, LocalRunConfig, execute_run
 from loscar_cli.launch.processes import ChildProcess, ChildProcesses
 from loscar_cli.options import read_server_limits
 from loscar_cli.ray_options import RayOptions, parse_resources, worker_resources
@@ -50,7 +50,7 @@ STATUS_TIMEOUT_S = 2.0
 # --- Actors, which run on the cluster's nodes ---
 
 
-class Actor:
+class RayActorBase:
     """Base class of the server and worker actors."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Actor:
         return ray.util.get_node_ip_address(), metadata.version("loscar")
 
 
-class ServerActor(Actor):
+class ServerActor(RayActorBase):
     """Ray actor that hosts the parameter server. Calls to `addresses` and `call_client` wait until it is listening."""
 
     def __init__(self) -> None:
@@ -100,7 +100,7 @@ class ServerActor(Actor):
         return await getattr(self._client, method)(*arguments)
 
 
-class WorkerActor(Actor):
+class WorkerActor(RayActorBase):
     """Ray actor that hosts one worker."""
 
     def run(
@@ -160,7 +160,7 @@ class WorkerActor(Actor):
 # --- Driver, which runs in the `loscar run` process ---
 
 
-class RemoteChild(ChildProcess):
+class ActorProcessAdapter(ChildProcess):
     """Presents an actor's pending `run` call through the interface of a child process."""
 
     def __init__(self, name: str, call: Any) -> None:
@@ -181,7 +181,7 @@ class RemoteChild(ChildProcess):
         await asyncio.wait({self.task})
 
 
-class Actors(ChildProcesses):
+class RayActorGroup(ChildProcesses):
     """The Ray actors of one run, with the interface of its child processes."""
 
     def __init__(self) -> None:
@@ -274,9 +274,9 @@ class RayRun(LocalRun):
         ray: Resources and restart limits of the actors.
     """
 
-    def __init__(self, plan: RunPlan, *run_args: Any, ray: RayOptions) -> None:
+    def __init__(self, plan: LocalRunConfig, *run_args: Any, ray: RayOptions) -> None:
         super().__init__(plan, *run_args)
-        self._children = self._actors = Actors()
+        self._children = self._actors = RayActorGroup()
         self._ray = ray
         self._token = os.environ.get("LOSCAR_TOKEN") or secrets.token_hex(32)
         self._run_id = secrets.token_hex(16)
@@ -295,7 +295,7 @@ class RayRun(LocalRun):
             security=ServerSecurity(self._token, insecure=True),
         )
         server = self._actors.by_name["server"]
-        self._server = RemoteChild("server", server.run.remote(options, self._plan.args.dashboard))
+        self._server = ActorProcessAdapter("server", server.run.remote(options, self._plan.args.dashboard))
         addresses = asyncio.create_task(await_actor_call(server.addresses.remote()))
         await self._unless_interrupted(
             asyncio.wait({addresses, self._server.task}, return_when=asyncio.FIRST_COMPLETED)
@@ -364,13 +364,13 @@ class RayRun(LocalRun):
             threads = max(1, int(self._resources[name]["num_cpus"]))
             options = replace(worker, run_id=run_id, token=self._token, insecure=True, threads=threads)
             call = actors[name].run.remote(actors["server"], options, args.keep_models, args.download)
-            self._workers.append(RemoteChild(name, call))
+            self._workers.append(ActorProcessAdapter(name, call))
 
     async def _wait_for_workers(self) -> None:
         await super()._wait_for_workers()
         for worker in self._workers:
             if worker.returncode == 0:
-                result, rounds, model = await cast(RemoteChild, worker).task
+                result, rounds, model = await cast(ActorProcessAdapter, worker).task
                 for path, content in (
                     (self._run_dir.worker_result(worker.name), result),
                     (self._run_dir.worker_rounds(worker.name), rounds),
@@ -415,7 +415,7 @@ def ray_connection(options: RayOptions) -> Iterator[None]:
         ray.shutdown()
 
 
-def execute_on_ray(plan: RunPlan, options: RayOptions) -> dict[str, Any]:
+def execute_on_ray(plan: LocalRunConfig, options: RayOptions) -> dict[str, Any]:
     """Run training on a Ray cluster, evaluate the final model, write summary.json, and return the summary.
 
     Raises:

@@ -25,10 +25,10 @@ from loscar_cli.monitor.status_text import (
     mean_loss,
 )
 from loscar_core.server.status import RunStatus
-from loscar_core.units import size, span
+from loscar_core.units import format_bytes, format_duration
 
-LINE_EVERY_S = 5.0
-PIPE_WIDTH = 120
+PROGRESS_LINE_INTERVAL_S = 5.0
+NON_TTY_CONSOLE_WIDTH = 120
 NAME_WIDTH = 20
 """Maximum width in characters of a worker's name, and of any other cell."""
 FIELD_WIDTH = 26
@@ -41,8 +41,8 @@ class _Console(Console):
 
 
 def make_console(stream: IO[str]) -> Console:
-    """Create a rich console for `stream`. If it is not a terminal, the console is `PIPE_WIDTH` characters wide."""
-    return _Console(file=stream) if stream.isatty() else _Console(file=stream, width=PIPE_WIDTH)
+    """Create a rich console for `stream`. If it is not a terminal, the console is `NON_TTY_CONSOLE_WIDTH` characters wide."""
+    return _Console(file=stream) if stream.isatty() else _Console(file=stream, width=NON_TTY_CONSOLE_WIDTH)
 
 
 def render_headline(run_name: str, fields: dict[str, str], width: int) -> list[Text]:
@@ -120,8 +120,8 @@ def status_line(status: RunStatus) -> str:
         return f"{status.phase}: {len(members)}{required} workers connected"
     loss = mean_loss(status)
     steps = [m.steps for m in members] or [0]
-    traffic = size(sum(m.bytes_up + m.bytes_down for m in members))
-    eta = "" if status.eta_s is None else f"  {status.progress:.0%}, {span(status.eta_s)} left"
+    traffic = format_bytes(sum(m.bytes_up + m.bytes_down for m in members))
+    eta = "" if status.eta_s is None else f"  {status.progress:.0%}, {format_duration(status.eta_s)} left"
     return (
         f"{status.elapsed_s:6.1f} s  round {status.round}  loss {NO_VALUE if loss is None else f'{loss:.4f}'}  "
         f"steps {min(steps)}–{max(steps)}  sent {traffic}{eta}"
@@ -156,10 +156,10 @@ class ProgressDisplay:
             self._display.stop()
 
     def show(self, status: RunStatus, *, last: bool = False) -> None:
-        """Update the live table. Without a terminal, print a line every `LINE_EVERY_S` and for the `last` status."""
+        """Update the live table. Without a terminal, print a line every `PROGRESS_LINE_INTERVAL_S` and for the `last` status."""
         if self._display is not None:
             self._display.update(status_table(status, self._console.width))
-        elif not self._quiet and (last or time.monotonic() - self._last_line_s >= LINE_EVERY_S):
+        elif not self._quiet and (last or time.monotonic() - self._last_line_s >= PROGRESS_LINE_INTERVAL_S):
             line = status_line(status)
             if status.elapsed_s < 0 and line == self._last_line:
                 return

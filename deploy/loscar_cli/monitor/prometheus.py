@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("loscar")
 
-OPTION = "--metrics"
+OPTION_FLAG = "--metrics"
 IDLE_TIMEOUT_S = 10.0
 """Time after which an idle connection is closed."""
 
@@ -53,8 +53,8 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
     if listen is None:
         yield None
         return
-    host, port = parse_address(listen, OPTION)
-    require_package("prometheus-client", "metrics", OPTION)
+    host, port = parse_address(listen, OPTION_FLAG)
+    require_package("prometheus-client", "metrics", OPTION_FLAG)
     from prometheus_client import CollectorRegistry, ProcessCollector, disable_created_metrics, start_http_server
 
     disable_created_metrics()  # type: ignore[no-untyped-call]  # Omit the *_created series.
@@ -63,7 +63,7 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
     try:
         started, thread = start_http_server(port, host, registry)
     except OSError as error:
-        raise make_listen_error(OPTION, host, port, error) from None
+        raise make_listen_error(OPTION_FLAG, host, port, error) from None
     server: Any = started
     server.RequestHandlerClass.timeout = IDLE_TIMEOUT_S
     server.handle_error = _log_request_error

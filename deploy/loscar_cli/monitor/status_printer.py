@@ -12,12 +12,12 @@ from rich.console import Console
 from loscar_cli.monitor.progress_table import make_console, status_table
 from loscar_cli.monitor.status_text import DEPARTURE_REASONS
 from loscar_cli.monitor.terminal import WatchDisplay
-from loscar_cli.monitor.trackers import Trackers, open_trackers
+from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_core.errors import ConnectError
 from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import RunStatus
-from loscar_core.units import span
+from loscar_core.units import format_duration
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.admin_client import AdminClient
@@ -69,7 +69,9 @@ async def show_status(
         await client.close()
 
 
-async def _watch(client: AdminClient, status: RunStatus, trackers: Trackers, *, as_json: bool, verbose: bool) -> None:
+async def _watch(
+    client: AdminClient, status: RunStatus, trackers: ExperimentTrackerGroup, *, as_json: bool, verbose: bool
+) -> None:
     with WatchDisplay(quiet=as_json, verbose=verbose) as display:
         while True:
             finished = status.phase == "finished"
@@ -100,11 +102,11 @@ def _print_details(console: Console, status: RunStatus) -> None:
     for departure in last_departures.values():
         reason = DEPARTURE_REASONS.get(departure.reason, departure.reason)
         detail = "" if departure.detail in reason else f" ({departure.detail})"
-        text = f"{departure.name} left {span(departure.ago_s)} ago: {reason}{detail}"
+        text = f"{departure.name} left {format_duration(departure.ago_s)} ago: {reason}{detail}"
         console.print(text, highlight=False, markup=False)
     for rejection in status.rejections:
         peer = " ".join(filter(None, (rejection.name, rejection.address))) or "others"
-        when = f"{rejection.count} ×, last {span(rejection.ago_s)} ago"
+        when = f"{rejection.count} ×, last {format_duration(rejection.ago_s)} ago"
         text = f"rejected {peer} {when}: {rejection.kind}: {rejection.detail}"
         console.print(text, highlight=False, markup=False)
     sys.stdout.flush()

@@ -8,10 +8,10 @@ from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import MemberStatus, RunStatus, is_fraction
-from loscar_core.units import size, span
+from loscar_core.units import format_bytes, format_duration
 
 NO_VALUE = "–"
-SILENT_HEARTBEATS = 3
+MISSED_HEARTBEATS_UNTIL_SILENT = 3
 """Number of missing heartbeats after which a member is shown as silent."""
 
 DEPARTURE_REASONS: dict[str, str] = {
@@ -59,9 +59,9 @@ def format_field(name: str, value: Any) -> str:
         return NO_VALUE
     if name.endswith("_s"):
         is_age = name.endswith("_ago_s") or name == "last_seen_s"
-        return f"{span(value)} ago" if is_age else span(value)
+        return f"{format_duration(value)} ago" if is_age else format_duration(value)
     if name.startswith("bytes_"):
-        return size(value)
+        return format_bytes(value)
     if is_fraction(name):
         return f"{value:.1%}"
     if isinstance(value, float):
@@ -71,7 +71,7 @@ def format_field(name: str, value: Any) -> str:
 
 def upload_state(member: MemberStatus, heartbeat_s: float) -> str:
     """Return the state of a member's upload, or the reason that there is none, as a key of `UPLOAD_STATE_LABELS`."""
-    if member.last_seen_s > SILENT_HEARTBEATS * heartbeat_s:
+    if member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * heartbeat_s:
         return "silent"
     return member.state if member.state in ("joining", "suspended") else member.upload_state
 
@@ -99,11 +99,11 @@ def format_summary(status: RunStatus) -> dict[str, str]:
     is_finished = status.phase == "finished"
     if not is_finished:
         summary["time left"] = format_field("eta_s", status.eta_s)
-    summary["run time"] = span(status.elapsed_s)
+    summary["run time"] = format_duration(status.elapsed_s)
     summary["loss"] = format_field("loss", mean_loss(status))
     if not is_finished:
         summary["total steps/s"] = format_field("steps_per_second", _total_steps_per_second(status))
-    summary["traffic"] = f"{size(status.bytes_in + status.bytes_out)} in total"
+    summary["traffic"] = f"{format_bytes(status.bytes_in + status.bytes_out)} in total"
     return summary
 
 

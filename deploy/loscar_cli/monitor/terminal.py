@@ -1,4 +1,4 @@
-"""`loscar status --watch`: renders the same `History` as the web dashboard, in a terminal."""
+"""`loscar status --watch`: renders the same `StatusHistory` as the web dashboard, in a terminal."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.monitor.progress_table import (
-    LINE_EVERY_S,
     NAME_WIDTH,
+    PROGRESS_LINE_INTERVAL_S,
     make_console,
     member_tables,
     render_headline,
@@ -26,7 +26,7 @@ from loscar_cli.monitor.progress_table import (
     status_line,
 )
 from loscar_core.server.status import RunStatus
-from loscar_core.units import span
+from loscar_core.units import format_duration
 
 TIMELINE_S = 60
 """Maximum length of a worker's timeline in seconds, at one character per second."""
@@ -39,8 +39,16 @@ ACTIVITY_WIDTH = 50
 """Characters reserved for the activity text next to a worker's timeline. Trailing items that do not fit are dropped."""
 CURVE_WIDTH = 20
 
-BLOCKS = "▁▂▃▄▅▆▇█"
-MARKS = {"none": " ", "pending": ".", "arriving": "+", "complete": "#", "joining": "/", "suspended": "/", "silent": "!"}
+SPARKLINE_CHARACTERS = "▁▂▃▄▅▆▇█"
+TIMELINE_SYMBOLS = {
+    "none": " ",
+    "pending": ".",
+    "arriving": "+",
+    "complete": "#",
+    "joining": "/",
+    "suspended": "/",
+    "silent": "!",
+}
 LEGEND = "▁…█ computing, · waiting; below: . pending, + sending, # sent, / out, ! silent"
 
 
@@ -59,8 +67,8 @@ class WatchDisplay:
         self._live = Live(console=self._console, auto_refresh=False) if live else None
         self._quiet = quiet
         self._verbose = verbose
-        self._history = History()
-        self._last_line_s = -LINE_EVERY_S
+        self._history = StatusHistory()
+        self._last_line_s = -PROGRESS_LINE_INTERVAL_S
 
     def __enter__(self) -> Self:
         if self._live is not None:
@@ -86,7 +94,7 @@ class WatchDisplay:
             state = self._history.since(previous_sample)
             for event in state["events"]:
                 self._print(event["text"])
-            if last or now - self._last_line_s >= LINE_EVERY_S:
+            if last or now - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
                 self._last_line_s = now
                 self._print(status_line(status))
             if last:
@@ -103,7 +111,7 @@ def render_state(
     """Render a run's complete history for a terminal.
 
     Args:
-        state: Result of `History.since(0)`.
+        state: Result of `StatusHistory.since(0)`.
         width: Terminal width in characters.
         height: Terminal height in lines, or None for no limit. A short terminal shows fewer events, timelines and
             table rows. The headline and the latest events are always shown.
@@ -117,7 +125,7 @@ def render_state(
     foot += [Text(text, style="bold red") for text in state["lost_progress"]]
     events = MAX_EVENTS if height is None or height >= TALL_TERMINAL_LINES else MAX_EVENTS // 2
     latest = reversed(state["events"][-events:])
-    foot += [Text(f"{span(state['now_s'] - e['at_s'])} ago: {e['text']}") for e in latest]
+    foot += [Text(f"{format_duration(state['now_s'] - e['at_s'])} ago: {e['text']}") for e in latest]
     rows = [(member["name"], member["cells"]) for member in state["members"][:MAX_ROWS]]
     num_timelines = MAX_TIMELINES if verbose else 0
     if height is not None:
@@ -163,7 +171,9 @@ def _compute_strip(trace: dict[str, Any], now_s: float, seconds: int) -> str:
     cells = [" "] * seconds
     for _, begin, end, waiting, _ in trace["segments"]:
         for i in range(max(0, int(begin - now_s) + seconds), max(0, min(seconds, int(end - now_s) + seconds))):
-            cells[i] = BLOCKS[round((1 - waiting) * (len(BLOCKS) - 1))] if waiting < 1 else "·"
+            cells[i] = (
+                SPARKLINE_CHARACTERS[round((1 - waiting) * (len(SPARKLINE_CHARACTERS) - 1))] if waiting < 1 else "·"
+            )
     return "".join(cells)
 
 
@@ -173,7 +183,7 @@ def _upload_strip(trace: dict[str, Any], now_s: float, seconds: int) -> str:
     for _, at, code in trace["marks"]:
         i = seconds - 1 - int(now_s - at)
         if 0 <= i < seconds:
-            cells[i] = MARKS[code]
+            cells[i] = TIMELINE_SYMBOLS[code]
     return "".join(cells)
 
 
@@ -193,5 +203,7 @@ def _sparkline(values: Sequence[float], bottom: float | None = None) -> str:
     low = min(samples) if bottom is None else bottom
     high = max(samples)
     if high <= low:
-        return BLOCKS[0] * count
-    return "".join(BLOCKS[round((v - low) / (high - low) * (len(BLOCKS) - 1))] for v in samples)
+        return SPARKLINE_CHARACTERS[0] * count
+    return "".join(
+        SPARKLINE_CHARACTERS[round((v - low) / (high - low) * (len(SPARKLINE_CHARACTERS) - 1))] for v in samples
+    )

@@ -20,12 +20,12 @@ from loscar_core.server.status import RunStatus, numeric_fields
 
 log = logging.getLogger("loscar")
 
-OPTION = "--report-to"
-MIN_RELATIVE_INTERVAL = 0.001
+OPTION_FLAG = "--report-to"
+MIN_LOG_INTERVAL_FRACTION = 0.001
 """Records are at least this fraction of the run time apart, so that a month gives fewer than 9,000 of them."""
 
 
-class Tracker(Protocol):
+class ExperimentTracker(Protocol):
     """Interface of an experiment tracker."""
 
     def settings(self, values: Mapping[str, Any]) -> None:
@@ -42,11 +42,11 @@ def check_trackers(names: Sequence[str]) -> None:
     """Raise ConfigError if a tracker is named twice, or its package (which has the same name) is not installed."""
     for name in names:
         if names.count(name) > 1:
-            raise ConfigError(f"{OPTION} {name} is given twice")
-        require_package(name, name, f"{OPTION} {name}")
+            raise ConfigError(f"{OPTION_FLAG} {name} is given twice")
+        require_package(name, name, f"{OPTION_FLAG} {name}")
 
 
-def open_trackers(names: Sequence[str], directory: Path, run: str) -> Trackers:
+def open_trackers(names: Sequence[str], directory: Path, run: str) -> ExperimentTrackerGroup:
     """Open the named trackers, which `check_trackers` has validated.
 
     Args:
@@ -57,24 +57,24 @@ def open_trackers(names: Sequence[str], directory: Path, run: str) -> Trackers:
     Raises:
         ConfigError: If the directory cannot be written, or Weights & Biases cannot start (without a login, say).
     """
-    opened: dict[str, Tracker] = {}
+    opened: dict[str, ExperimentTracker] = {}
     try:
         for name in names:
             directory.mkdir(parents=True, exist_ok=True)
             opened[name] = TensorBoard(directory) if name == "tensorboard" else WeightsAndBiases(directory, run)
     except OSError as error:
-        raise ConfigError(f"{OPTION}: {directory} cannot be written: {error.strerror or error}") from None
-    return Trackers(opened)
+        raise ConfigError(f"{OPTION_FLAG}: {directory} cannot be written: {error.strerror or error}") from None
+    return ExperimentTrackerGroup(opened)
 
 
-class Trackers:
+class ExperimentTrackerGroup:
     """Sends a run's status, evaluations and result to several trackers, dropping any tracker that raises an error.
 
     Args:
         trackers: Trackers by name. May be empty.
     """
 
-    def __init__(self, trackers: Mapping[str, Tracker]) -> None:
+    def __init__(self, trackers: Mapping[str, ExperimentTracker]) -> None:
         self._trackers = dict(trackers)
         self._round = 0
         self._recorded_s = 0.0
@@ -84,9 +84,9 @@ class Trackers:
         self._call_all(lambda tracker: tracker.settings(values))
 
     def record(self, status: RunStatus) -> None:
-        """Record the numeric fields of `status`, unless the previous record is too recent (`MIN_RELATIVE_INTERVAL`)."""
+        """Record the numeric fields of `status`, unless the previous record is too recent (`MIN_LOG_INTERVAL_FRACTION`)."""
         self._round = status.round
-        is_too_soon = 0 <= status.elapsed_s - self._recorded_s < MIN_RELATIVE_INTERVAL * status.elapsed_s
+        is_too_soon = 0 <= status.elapsed_s - self._recorded_s < MIN_LOG_INTERVAL_FRACTION * status.elapsed_s
         if not is_too_soon or status.phase == "finished":
             self._recorded_s = status.elapsed_s
             self._write(status_scalars(status), self._round)
@@ -110,13 +110,13 @@ class Trackers:
         scalars = {name: float(value) for name, value in values.items() if value is not None}
         self._call_all(lambda tracker: tracker.scalars(scalars, round_))
 
-    def _call_all(self, call: Callable[[Tracker], None]) -> None:
+    def _call_all(self, call: Callable[[ExperimentTracker], None]) -> None:
         for name, tracker in list(self._trackers.items()):
             try:
                 call(tracker)
             except Exception as error:  # Third-party trackers may raise any exception.
                 del self._trackers[name]
-                log.warning("%s %s: %s; the run continues without it", OPTION, name, _one_line(error))
+                log.warning("%s %s: %s; the run continues without it", OPTION_FLAG, name, _one_line(error))
 
 
 def status_scalars(status: RunStatus) -> dict[str, float | None]:
@@ -180,7 +180,7 @@ class WeightsAndBiases:
                 settings=wandb.Settings(console="off", x_disable_meta=True),
             )
         except wandb.Error as error:
-            raise ConfigError(f"{OPTION} wandb cannot start: {_one_line(error)}") from None
+            raise ConfigError(f"{OPTION_FLAG} wandb cannot start: {_one_line(error)}") from None
         self._run.define_metric("round")
         self._run.define_metric("*", step_metric="round")
 

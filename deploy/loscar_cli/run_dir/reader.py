@@ -82,7 +82,7 @@ class WorkerStats:
 
 
 @dataclass
-class RunData:
+class RecordedRun:
     """The contents of one run directory.
 
     Attributes:
@@ -113,14 +113,14 @@ class RunData:
         return "churn" in self.config or (self.summary is not None and "virtual_seconds" in self.summary)
 
     @property
-    def seconds(self) -> float:
+    def duration_s(self) -> float:
         """Total run time in seconds, or the last recorded time if the run did not finish."""
         if self.summary is not None:
             return float(self.summary.get("wall_seconds", self.summary.get("virtual_seconds", 0.0)))
         last = [lines[-1]["merged_s"] for lines in self.rounds.values() if lines]
         return float(max([*last, *(line["elapsed_s"] for line in self.metrics[-1:])], default=0.0))
 
-    def payload_at(self, round_: int) -> int:
+    def transferred_bytes_at(self, round_: int) -> int:
         """Return the payload bytes that all workers had sent and received when they merged round `round_`."""
         total = 0
         for lines in self.rounds.values():
@@ -129,11 +129,11 @@ class RunData:
                 total += lines[index - 1]["bytes_up"] + lines[index - 1]["bytes_down"]
         return total
 
-    def curve(self) -> LossCurve | None:
+    def loss_curve(self) -> LossCurve | None:
         """Return the test loss curve if the run has evaluations, else the training loss curve, or None without data."""
         if self.evaluations:
             points = [
-                (e["elapsed_s"], _mean(e["steps"]), float(self.payload_at(e["round"])), e["loss"])
+                (e["elapsed_s"], _mean(e["steps"]), float(self.transferred_bytes_at(e["round"])), e["loss"])
                 for e in self.evaluations
             ]
             return _make_curve(TEST_LOSS, points)
@@ -146,7 +146,7 @@ class RunData:
                 points.append((line["elapsed_s"], steps, sent, _mean([w["loss"] for w in workers])))
         return _make_curve(TRAINING_LOSS, points)
 
-    def reached(self, target_loss: float) -> dict[str, Any] | None:
+    def first_evaluation_below(self, target_loss: float) -> dict[str, Any] | None:
         """Return the first evaluation whose loss is at most `target_loss`, or None."""
         return next((e for e in self.evaluations if e["loss"] <= target_loss), None)
 
@@ -164,8 +164,8 @@ class RunData:
         result = self.results.get(name, {})
         last = self.rounds[name][-1] if self.rounds[name] else {}
         idle = result.get("idle_fraction")
-        if idle is None and member.get("idle_s") is not None and self.seconds > 0:
-            idle = member["idle_s"] / self.seconds
+        if idle is None and member.get("idle_s") is not None and self.duration_s > 0:
+            idle = member["idle_s"] / self.duration_s
         return WorkerStats(
             name=name,
             steps=max(source.get("steps", 0) for source in (result, last, member)),
@@ -193,7 +193,7 @@ def load_options(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{config} cannot be read: {error}") from None
 
 
-def load_run(path: Path, label: str | None = None) -> RunData:
+def load_run(path: Path, label: str | None = None) -> RecordedRun:
     """Read a run directory. Only config.toml is required, because a run that ended early lacks other files.
 
     Raises:
@@ -219,7 +219,7 @@ def load_run(path: Path, label: str | None = None) -> RunData:
         rounds[name] = _accumulate_across_restarts(records)
         if (result_path := path / "workers" / f"{name}.json").is_file():
             results[name] = _read_json_object(result_path)
-    return RunData(
+    return RecordedRun(
         path=path,
         label=label or path.resolve().name,
         config=options,
@@ -232,7 +232,7 @@ def load_run(path: Path, label: str | None = None) -> RunData:
     )
 
 
-def load_runs(paths: Sequence[Path]) -> list[RunData]:
+def load_runs(paths: Sequence[Path]) -> list[RecordedRun]:
     """Read several run directories, labeled by name. Parent directories are added to make the labels unique."""
     labels = [p.resolve().name for p in paths]
     for depth in range(2, 5):

@@ -13,7 +13,7 @@ from typing import Any
 
 import tomli_w
 
-from loscar_cli.options import Default
+from loscar_cli.options import DefaultOptionValue
 from loscar_cli.ray_options import RayOptions
 from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.strict_json import dumps
@@ -28,7 +28,16 @@ from loscar_proto.system.plugins import load_method
 
 RUNS_DIR = Path("runs")
 # "token" and "server" (which may be a join URL) contain secrets.
-UNSAVED_OPTIONS = {"handler", "exit_with_parent", "log_level", "json", "config", "output", "token", "server"}
+OPTIONS_EXCLUDED_FROM_CONFIG = {
+    "handler",
+    "exit_with_parent",
+    "log_level",
+    "json",
+    "config",
+    "output",
+    "token",
+    "server",
+}
 
 
 class RunDirectory:
@@ -78,7 +87,7 @@ class RunDirectory:
     def evaluations(self) -> Path:
         return self.path / "evaluations.jsonl"
 
-    def worker_slots(self, name: str) -> Path:
+    def worker_file_slots(self, name: str) -> Path:
         return self.path / "workers" / f"{name}.slots"
 
     def log(self, name: str) -> Path:
@@ -105,9 +114,9 @@ class RunDirectory:
             unused_classes.append(RunConfig)
         if values.get("ray_address") is None:
             unused_classes.append(RayOptions)
-        omitted = set(UNSAVED_OPTIONS)
+        omitted = set(OPTIONS_EXCLUDED_FROM_CONFIG)
         for cls in unused_classes:
-            omitted |= {name for name, _, _ in iter_options(cls) if isinstance(values.get(name), Default)}
+            omitted |= {name for name, _, _ in iter_options(cls) if isinstance(values.get(name), DefaultOptionValue)}
         settings = {
             name: str(value) if isinstance(value, Path) else value
             for name, value in values.items()

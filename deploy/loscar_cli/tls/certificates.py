@@ -17,7 +17,7 @@ VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 VALID_UNTIL = datetime.datetime(2200, 1, 1, tzinfo=datetime.UTC)
 
 
-def create_identity(file: Path) -> None:
+def create_self_signed_certificate(file: Path) -> None:
     """Write a self-signed certificate and its private key to `file`, which only the current user can read.
 
     Clients pin the certificate by its fingerprint. It is therefore valid for any address and at any time, even on a

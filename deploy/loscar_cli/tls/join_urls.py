@@ -42,7 +42,7 @@ def enable_join_urls(
     if advertised is None and is_loopback(host):
         return options
     advertised_addresses(options.listen, advertised)  # Validate the addresses before creating any files.
-    issuer = open_issuer(credentials_dir or options.checkpoint_dir or default_state_dir(port), make=True)
+    issuer = load_join_url_issuer(credentials_dir or options.checkpoint_dir or default_state_dir(port), make=True)
     return replace(options, security=ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
 
 
@@ -51,7 +51,7 @@ def default_state_dir(port: int) -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar" / str(port)
 
 
-def open_issuer(directory: Path, *, make: bool = False) -> JoinUrlIssuer:
+def load_join_url_issuer(directory: Path, *, make: bool = False) -> JoinUrlIssuer:
     """Return the join URL issuer of the server whose certificate is in `directory`.
 
     Args:
@@ -64,9 +64,9 @@ def open_issuer(directory: Path, *, make: bool = False) -> JoinUrlIssuer:
     identity = directory / JoinUrlIssuer.IDENTITY_FILE
     try:
         if make and not identity.exists():
-            from loscar_cli.tls.certificates import create_identity
+            from loscar_cli.tls.certificates import create_self_signed_certificate
 
-            create_identity(identity)
+            create_self_signed_certificate(identity)
         return JoinUrlIssuer(directory)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or "not a server's certificate and key"

@@ -35,7 +35,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--densities",
         "--density",
         metavar="P[,P…]",
-        default=options.Default("0.05"),
+        default=options.DefaultOptionValue("0.05"),
         help="densities to compare; if omitted, methods use their own default",
     )
     parser.add_argument(
@@ -60,11 +60,11 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--past-target", action="store_true", help="keep training after the target loss is reached")
     parser.add_argument("--output", metavar="DIR", type=Path, help="output directory (default: a new one under runs/)")
-    options.add_json(parser, "print the results as JSON, progress on standard error")
-    options.add_machines(parser, link=False)
-    options.add_task(parser, per_worker=True)
+    options.add_json_option(parser, "print the results as JSON, progress on standard error")
+    options.add_emulated_worker_options(parser, link=False)
+    options.add_task_options(parser, per_worker=True)
     options.add_run_config(parser, *_VARIED_OPTIONS, "shard")
-    options.add_timeouts(parser)
+    options.add_timeout_options(parser)
 
 
 def run(args: Namespace) -> int:
@@ -88,7 +88,7 @@ def run(args: Namespace) -> int:
         range(seed, seed + options.parse_int("--repeat", args.repeat, 1)),
         blocking_steps,
         output_dir,
-        own_density=isinstance(args.densities, options.Default),
+        own_density=isinstance(args.densities, options.DefaultOptionValue),
     )
     # Validate the options of all runs now, so that a mistake does not surface hours later.
     execute = _simulated_executor(cases) if args.simulate else _real_executor(args, cases)
@@ -129,7 +129,7 @@ def _common_options(args: Namespace) -> Namespace:
     common = Namespace(**{k: v for k, v in vars(args).items() if k not in _COMPARE_ONLY_OPTIONS})
     common.coordinates = common.dashboard = common.report_to = None
     common.keep_models = False
-    common.method = options.Default("loscar")
+    common.method = options.DefaultOptionValue("loscar")
     if args.simulate:
         common.churn, common.churn_every, common.downtime = "0", "10s", "5s"
     if args.eval_every == "0":
@@ -150,7 +150,9 @@ def _parse_variants(text: str, method: str) -> list[str]:
             raise ConfigError(
                 f"--variants must be one of {', '.join(VARIANTS)} or a method ({', '.join(METHODS)}), got {variant!r}"
             )
-    return variants if isinstance(method, options.Default) or method in variants else [*variants, str(method)]
+    return (
+        variants if isinstance(method, options.DefaultOptionValue) or method in variants else [*variants, str(method)]
+    )
 
 
 def _split_distinct(option: str, text: str, separator: str) -> list[str]:

@@ -25,7 +25,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=Path,
         help="plot the loss around the mean model (needs a run with --keep-models)",
     )
-    options.add_json(parser)
+    options.add_json_option(parser)
 
 
 def run(args: Namespace) -> int:

@@ -26,10 +26,10 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--workers", metavar="N[,N…]", default="16", help=text)
     text = "report the largest worker count for which 95 %% of the rounds take less than this"
     parser.add_argument("--limit", metavar="TIME", help=text)
-    options.add_fields(parser, LoadTestOptions, exclude=("workers",))
+    options.add_dataclass_options(parser, LoadTestOptions, exclude=("workers",))
     text = "directory for loadtest.json, and for a plot if matplotlib is installed"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
-    options.add_json(parser)
+    options.add_json_option(parser)
     options.add_client_security(parser)
 
 
@@ -45,11 +45,13 @@ def run(args: Namespace) -> int:
     limit_s = math.inf if args.limit is None else options.parse_seconds("--limit", args.limit, positive=True)
     counts = args.workers.split(",")
     is_series = len(counts) > 1 or args.limit is not None
-    if is_series and isinstance(args.rounds, options.Default):
+    if is_series and isinstance(args.rounds, options.DefaultOptionValue):
         args.rounds = DEFAULT_SERIES_ROUNDS
     has_psutil = find_spec("psutil") is not None
     args.no_reference |= is_series or not has_psutil
-    values = [options.read_fields(LoadTestOptions, Namespace(**{**vars(args), "workers": text})) for text in counts]
+    values = [
+        options.read_dataclass_options(LoadTestOptions, Namespace(**{**vars(args), "workers": text})) for text in counts
+    ]
     plans = [LoadTestOptions(**fields) for fields in sorted(values, key=lambda fields: fields["workers"])]
     if args.server is not None and len(plans) > 1:
         raise ConfigError("--server allows only one value of --workers: each number needs a fresh server")

@@ -14,7 +14,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--output", metavar="DIR", type=Path, help="output directory (default: RUN/report, or report for several runs)"
     )
-    options.add_json(parser)
+    options.add_json_option(parser)
 
 
 def run(args: Namespace) -> int:

@@ -27,9 +27,9 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--downtime", metavar="TIME", default="5s", help="time until a new worker replaces a crashed one"
     )
     parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory")
-    options.add_json(parser, "print the summary as JSON")
-    options.add_machines(parser)
-    options.add_task(parser, per_worker=True)
+    options.add_json_option(parser, "print the summary as JSON")
+    options.add_emulated_worker_options(parser)
+    options.add_task_options(parser, per_worker=True)
     options.add_run_config(parser, "shard")
 
 
@@ -71,7 +71,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     machines = read_machines(args)
     config = options.read_run_config(args)
     target_loss = options.read_target_loss(args)
-    worker_options = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
+    worker_options = options.read_dataclass_options(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
 
     import torch
 

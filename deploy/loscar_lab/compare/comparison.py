@@ -18,7 +18,7 @@ from statistics import fmean, median, stdev
 from typing import Any
 
 from loscar_cli import options
-from loscar_cli.run_dir.reader import RunData, load_run
+from loscar_cli.run_dir.reader import RecordedRun, load_run
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError, LoscarError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
@@ -248,20 +248,22 @@ def run_all(
         yield make_comparison_row(case, load_run(case.args.output, case.variant), target_loss, stopped)
 
 
-def make_comparison_row(case: ComparisonCase, run: RunData, target_loss: float | None, stopped: str) -> ComparisonRow:
+def make_comparison_row(
+    case: ComparisonCase, run: RecordedRun, target_loss: float | None, stopped: str
+) -> ComparisonRow:
     """Return a finished run's line of the comparison table, computed from its run directory."""
     summary = run.summary or {}
     workers = run.workers()
     idle = [w.idle_fraction for w in workers if w.idle_fraction is not None]
-    reached = None if target_loss is None else run.reached(target_loss)
+    reached = None if target_loss is None else run.first_evaluation_below(target_loss)
     loss, accuracy = final_metrics(run)
     if loss is None and summary:
         stopped = DIVERGED
     metrics = RunMetrics(
         seconds_to_target=None if reached is None else float(reached["elapsed_s"]),
         steps_to_target=None if reached is None else fmean(reached["steps"]),
-        bytes_to_target=None if reached is None else run.payload_at(reached["round"]),
-        seconds=run.seconds,
+        bytes_to_target=None if reached is None else run.transferred_bytes_at(reached["round"]),
+        seconds=run.duration_s,
         rounds=summary.get("rounds"),
         steps=fmean(w.steps for w in workers) if workers else 0.0,
         loss=loss,
@@ -275,12 +277,12 @@ def make_comparison_row(case: ComparisonCase, run: RunData, target_loss: float |
     return ComparisonRow(case.variant, case.density, case.link, case.seed, metrics, lost, stopped, str(run.path))
 
 
-def final_metrics(run: RunData) -> tuple[float | None, float | None]:
+def final_metrics(run: RecordedRun) -> tuple[float | None, float | None]:
     """Return the median test loss and accuracy over the end of a run, so that a single spike does not decide.
 
     Both are None if the last loss or the median loss is not finite. The accuracy is None if the task has none.
     """
-    window = [e for e in run.evaluations if e["elapsed_s"] >= (1 - FINAL_WINDOW_FRACTION) * run.seconds]
+    window = [e for e in run.evaluations if e["elapsed_s"] >= (1 - FINAL_WINDOW_FRACTION) * run.duration_s]
     window = window if len(window) >= MIN_FINAL_EVALUATIONS else run.evaluations[-MIN_FINAL_EVALUATIONS:]
     summary = run.summary or {}
     # Without a dense final round the global model lacks the latest progress, so use only the evaluations.

@@ -10,7 +10,7 @@ from itertools import takewhile
 from typing import Any
 
 from loscar_cli.monitor.progress_table import make_console
-from loscar_core.units import span, write_duration
+from loscar_core.units import format_duration, write_duration
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.runner import SAMPLE_INTERVAL_S, LoadTest
 from loscar_netem.link_spec import LinkSpec
@@ -74,8 +74,10 @@ def max_workers_within(results: Sequence[dict[str, Any]], limit_s: float) -> int
 def format_capacity(results: Sequence[dict[str, Any]], link: LinkSpec, limit_s: float) -> str:
     """Describe how many workers the server supports, with a warning if the test itself was the bottleneck."""
     max_workers, last, text = max_workers_within(results, limit_s), results[-1], str(link)
-    link_phrase = {"none": "", f"rtt={write_duration(link.rtt_s)}": f" at {span(link.rtt_s)}"}.get(text, f" at {text}")
-    rounds = f"workers{link_phrase}: 95 % of the rounds below {span(limit_s)}"
+    link_phrase = {"none": "", f"rtt={write_duration(link.rtt_s)}": f" at {format_duration(link.rtt_s)}"}.get(
+        text, f" at {text}"
+    )
+    rounds = f"workers{link_phrase}: 95 % of the rounds below {format_duration(limit_s)}"
     if max_workers == last["workers"]:
         return f"up to {max_workers} {rounds}; more were not tried"
     verdict = f"not even {results[0]['workers']} {rounds}" if max_workers is None else f"up to {max_workers} {rounds}"

@@ -17,7 +17,7 @@ from loscar_cli.options import to_arguments, to_settings
 from loscar_core.protocol.round_plan import num_final_rounds, resolve_selection
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
-from loscar_core.units import size, span, speed
+from loscar_core.units import format_bytes, format_duration, format_rate
 from loscar_lab.plan.run_estimator import DAY_S, RunEstimate
 from loscar_lab.speedup import describe_expected
 
@@ -174,11 +174,11 @@ def _table(plan: RunEstimate) -> Table:
     density = plan.coordinates / plan.scenario.num_parameters
     selection = resolve_selection(config, plan.scenario.num_parameters, TransferSizes())
     row("density", f"{density:.4g} by {selection.value}: {plan.coordinates:,} coordinates per round")
-    row("wire dtype", f"{plan.wire_dtype.value}: {size(plan.payload)} per round in each direction")
-    row("round", f"every {span(plan.round_s)}, {span(plan.flight_s)} of it in flight")
+    row("wire dtype", f"{plan.wire_dtype.value}: {format_bytes(plan.payload)} per round in each direction")
+    row("round", f"every {format_duration(plan.round_s)}, {format_duration(plan.flight_s)} of it in flight")
     rounds_per_coordinate = plan.rounds_per_coordinate
     steps = _format_range(rounds_per_coordinate * c.steps for c in plan.synchronous_profiles)
-    row("each coordinate", f"once in {span(rounds_per_coordinate * plan.round_s)}, {steps} steps")
+    row("each coordinate", f"once in {format_duration(rounds_per_coordinate * plan.round_s)}, {steps} steps")
     if plan.num_stragglers:
         row("stragglers", f"{plan.num_stragglers} of {n} workers, whose links are too slow for synchronous rounds")
     row(
@@ -191,22 +191,22 @@ def _table(plan: RunEstimate) -> Table:
     row("link utilization", f"up {busiest.uplink_utilization:.0%}, down {busiest.downlink_utilization:.0%} of the time")
     for number, line in enumerate(_worker_traffic(plan)):
         row("" if number else "traffic per day", line)
-    row("", f"the server in {size(server_in)}, out {size(server_out)}")
+    row("", f"the server in {format_bytes(server_in)}, out {format_bytes(server_out)}")
     server_link = plan.scenario.server_link
-    rates = f"{speed(server_in / DAY_S)} in, {speed(server_out / DAY_S)} out on average"
+    rates = f"{format_rate(server_in / DAY_S)} in, {format_rate(server_out / DAY_S)} out on average"
     row("the server's link", f"{rates}{'' if server_link else '; --server-link sets its bandwidth'}")
-    worker, server = map(size, plan.memory())
+    worker, server = map(format_bytes, plan.memory())
     row("memory", f"about {worker} for a worker, besides model and optimizer; {server} for the server")
     row(
         "start and end",
-        f"up to {span(plan.start_s)} to distribute the model, {span(plan.final_s)} for the final rounds",
+        f"up to {format_duration(plan.start_s)} to distribute the model, {format_duration(plan.final_s)} for the final rounds",
     )
     return table
 
 
 def _worker_traffic(plan: RunEstimate) -> list[str]:
     """Return the daily traffic of each group of equal workers, or one line if it is the same for all."""
-    texts = ["up {}, down {}".format(*map(size, profile.bytes_per_day)) for profile in plan.profiles]
+    texts = ["up {}, down {}".format(*map(format_bytes, profile.bytes_per_day)) for profile in plan.profiles]
     if len(set(texts)) == 1:
         return [f"each worker {texts[0]}"]
     lines, first = [], 0

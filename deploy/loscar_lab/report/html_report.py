@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from loscar_cli.extras import require_package
-from loscar_cli.run_dir.reader import RunData, WorkerStats
+from loscar_cli.run_dir.reader import RecordedRun, WorkerStats
 from loscar_core.errors import ConfigError
-from loscar_core.units import size
+from loscar_core.units import format_bytes
 from loscar_lab.report import plots
 from loscar_lab.report.timeline import write_trace
 from loscar_lab.speedup import describe_expected, expected_speedup, measured_speedup
@@ -77,7 +77,7 @@ _RESOLVED_OPTIONS = ("method", "merge", "density", "selection", "wire_dtype", "l
 """The options whose effective values are in a run's summary."""
 
 
-def write_report(runs: Sequence[RunData], directory: Path) -> dict[str, Any]:
+def write_report(runs: Sequence[RecordedRun], directory: Path) -> dict[str, Any]:
     """Write report.html, its plots and timeline.json.
 
     Args:
@@ -106,7 +106,7 @@ def write_report(runs: Sequence[RunData], directory: Path) -> dict[str, Any]:
     return {**written, "runs": [_summarize_run(run, runs) for run in runs]}
 
 
-def make_figures(runs: Sequence[RunData]) -> dict[str, Figure]:
+def make_figures(runs: Sequence[RecordedRun]) -> dict[str, Figure]:
     """Return the plots for which the runs have data, keyed by file name without suffix."""
     series = {"": [(run.label, run, number) for number, run in enumerate(runs)]}
     targets = {run.target_loss for run in runs} - {None}
@@ -121,7 +121,7 @@ def make_figures(runs: Sequence[RunData]) -> dict[str, Figure]:
     return {name: figure for name, figure in figures.items() if figure is not None}
 
 
-def render_page(runs: Sequence[RunData], plot_files: dict[str, Path]) -> str:
+def render_page(runs: Sequence[RecordedRun], plot_files: dict[str, Path]) -> str:
     """Return the HTML of the report, with the plots embedded."""
     sections = [
         _table([_run_cells(run, _summarize_run(run, runs)) for run in runs]),
@@ -156,13 +156,13 @@ def render_page(runs: Sequence[RunData], plot_files: dict[str, Path]) -> str:
     return _PAGE.format(title=escape(title), body="\n".join(sections))
 
 
-def _find_baseline(run: RunData, runs: Sequence[RunData]) -> RunData | None:
+def _find_baseline(run: RecordedRun, runs: Sequence[RecordedRun]) -> RecordedRun | None:
     """Return the run of a single machine to compare with: of the same task, and of the same seed if possible."""
     alone = [other for other in runs if len(other.rounds) == 1 and other.config.get("task") == run.config.get("task")]
     return min(alone, key=lambda other: other.config.get("seed") != run.config.get("seed"), default=None)
 
 
-def _speedup_note(runs: Sequence[RunData]) -> str:
+def _speedup_note(runs: Sequence[RecordedRun]) -> str:
     """Explain the speedup column, or give the expected speedup if no run of a single machine is in the report."""
     if any(_find_baseline(run, runs) for run in runs):
         return (
@@ -195,7 +195,7 @@ def _table(rows: Sequence[dict[str, str]], bold: Sequence[bool] = ()) -> str:
     )
 
 
-def _run_cells(run: RunData, summary: dict[str, Any]) -> dict[str, str]:
+def _run_cells(run: RecordedRun, summary: dict[str, Any]) -> dict[str, str]:
     workers = run.workers()
     idle = [worker.idle_fraction for worker in workers if worker.idle_fraction is not None]
     target = summary["target_loss"]
@@ -215,8 +215,8 @@ def _run_cells(run: RunData, summary: dict[str, Any]) -> dict[str, str]:
         "steps": f"{sum(worker.steps for worker in workers):,d}",
         "test loss": _format_number(summary["loss"], ".4f"),
         "accuracy": _format_number(summary["accuracy"], ".4f"),
-        "up": size(sum(worker.bytes_up for worker in workers)),
-        "down": size(sum(worker.bytes_down for worker in workers)),
+        "up": format_bytes(sum(worker.bytes_up for worker in workers)),
+        "down": format_bytes(sum(worker.bytes_down for worker in workers)),
         "idle ≤": _format_number(max(idle, default=None), ".1%"),
         "end": summary["stopped"] or "did not finish",
     }
@@ -233,13 +233,13 @@ def _worker_cells(worker: WorkerStats) -> dict[str, str]:
         "largest Q": _format_number(worker.max_overlap_steps, "g"),
         "idle": _format_number(worker.idle_fraction, ".1%"),
         "missed": _format_number(worker.missed, ",d"),
-        "up": size(worker.bytes_up),
-        "down": size(worker.bytes_down),
+        "up": format_bytes(worker.bytes_up),
+        "down": format_bytes(worker.bytes_down),
         "end": "finished" if worker.finished else "did not finish",
     }
 
 
-def _options_table(runs: Sequence[RunData]) -> str:
+def _options_table(runs: Sequence[RecordedRun]) -> str:
     effective = [_effective_options(run) for run in runs]
     names = [n for n in _OPTIONS if any(n in options for options in effective)]
     values = [
@@ -249,7 +249,7 @@ def _options_table(runs: Sequence[RunData]) -> str:
     return _table(rows, [len(set(options.values())) > 1 for options in values])
 
 
-def _effective_options(run: RunData) -> dict[str, Any]:
+def _effective_options(run: RecordedRun) -> dict[str, Any]:
     """Return the options that the run actually used, including values fixed by its method or chosen automatically."""
     summary = run.summary or {}
     resolved = {name: "–" if summary[name] is None else summary[name] for name in _RESOLVED_OPTIONS if name in summary}
@@ -264,16 +264,16 @@ def _format_number(value: float | None, format_spec: str) -> str:
     return "–" if value is None else format(value, format_spec)
 
 
-def _summarize_run(run: RunData, runs: Sequence[RunData]) -> dict[str, Any]:
+def _summarize_run(run: RecordedRun, runs: Sequence[RecordedRun]) -> dict[str, Any]:
     """Return the entry of `run` for `--json`. The baseline for its speedup is searched among `runs`."""
     baseline = _find_baseline(run, runs)
     summary = run.summary or {}
-    reached = None if run.target_loss is None else run.reached(run.target_loss)
+    reached = None if run.target_loss is None else run.first_evaluation_below(run.target_loss)
     return {
         "label": run.label,
         "path": str(run.path),
         "simulated": run.simulated,
-        "seconds": run.seconds,
+        "seconds": run.duration_s,
         **{key: summary.get(key) for key in ("rounds", "loss", "accuracy", "stopped")},
         "target_loss": run.target_loss,
         "seconds_to_target": None if reached is None else reached["elapsed_s"],

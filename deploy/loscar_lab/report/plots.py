@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Literal
 
-from loscar_cli.run_dir.reader import LossCurve, RunData
+from loscar_cli.run_dir.reader import LossCurve, RecordedRun
 from loscar_proto.system.atomic_files import open_atomic
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ STYLES: tuple[dict[str, Any], ...] = tuple(
 XAxis = Literal["seconds", "steps", "bytes"]
 """The quantity on the x-axis of a loss plot."""
 
-Series = tuple[str, RunData, int]
+Series = tuple[str, RecordedRun, int]
 """A legend label, a run, and the index of its style."""
 
 
@@ -132,7 +132,7 @@ def loss_axis(axes: Axes, values: Sequence[float], label: str) -> None:
         axes.yaxis.set_minor_formatter(NullFormatter())
 
 
-def time_label(runs: Sequence[RunData]) -> str:
+def time_label(runs: Sequence[RecordedRun]) -> str:
     simulated = {run.simulated for run in runs}
     return "run time / s" + ("" if simulated == {False} else " (virtual)" if simulated == {True} else " (or virtual)")
 
@@ -141,7 +141,7 @@ def loss_figure(panels: Mapping[str, Sequence[Series]], x_axis: XAxis, target_lo
     """Plot loss curves with one panel per title and one line per run. Returns None if no run has losses."""
     curves_by_title: dict[str, list[tuple[str, LossCurve, int]]] = {}
     for title, series in panels.items():
-        curves = [(label, curve, number) for label, run, number in series if (curve := run.curve()) is not None]
+        curves = [(label, curve, number) for label, run, number in series if (curve := run.loss_curve()) is not None]
         if curves:
             curves_by_title[title] = curves
     if not curves_by_title:
@@ -177,7 +177,7 @@ def loss_figure(panels: Mapping[str, Sequence[Series]], x_axis: XAxis, target_lo
     return figure
 
 
-def staleness_figure(runs: Sequence[RunData]) -> Figure | None:
+def staleness_figure(runs: Sequence[RecordedRun]) -> Figure | None:
     """Plot the steps that each worker took between sending parameters and merging their average, over time.
 
     There is one panel per run. Returns None if no round was merged.
@@ -206,7 +206,7 @@ def staleness_figure(runs: Sequence[RunData]) -> Figure | None:
     return figure
 
 
-def traffic_figure(runs: Sequence[RunData]) -> Figure | None:
+def traffic_figure(runs: Sequence[RecordedRun]) -> Figure | None:
     """Plot each run's cumulative payload in both directions over time. Returns None if no round was merged."""
     if not any(lines for run in runs for lines in run.rounds.values()):
         return None
@@ -224,7 +224,7 @@ def traffic_figure(runs: Sequence[RunData]) -> Figure | None:
     return figure
 
 
-def cumulative_payload(run: RunData) -> tuple[list[float], list[int]]:
+def cumulative_payload(run: RecordedRun) -> tuple[list[float], list[int]]:
     """Return the times of all merges in a run, and the total payload bytes of all workers at each time."""
     merges = [(0.0, 0)]
     for lines in run.rounds.values():

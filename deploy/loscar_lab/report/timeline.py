@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from loscar_cli.run_dir.reader import RunData
+from loscar_cli.run_dir.reader import RecordedRun
 from loscar_proto.system.atomic_files import write_atomic
 
 Span = tuple[str, float, float, dict[str, Any]]
@@ -36,7 +36,7 @@ def in_flight_spans(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
             yield f"round {record['round']}", record["snapshot_s"], record["received_s"], details
 
 
-def write_trace(runs: Sequence[RunData], path: Path) -> Path:
+def write_trace(runs: Sequence[RecordedRun], path: Path) -> Path:
     """Write the runs as a trace in Chrome's JSON format: a process for each run, two threads for each worker."""
     events: list[dict[str, Any]] = []
     for process, run in enumerate(runs, start=1):

@@ -22,14 +22,14 @@ def main() -> int:
     """Run the chaos test and return the exit code, which is 0 if the audit passed."""
     parser = ArgumentParser(prog="python -m chaos_run", description=__doc__)
     parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
-    options.add_fields(parser, ChaosOptions)
-    options.add_json(parser)
-    options.add_fields(parser.add_argument_group("the run"), RunConfig, *SETTINGS)
+    options.add_dataclass_options(parser, ChaosOptions)
+    options.add_json_option(parser)
+    options.add_dataclass_options(parser.add_argument_group("the run"), RunConfig, *SETTINGS)
     args = parser.parse_args()
     log_format.configure(args.log_level, "text")
     try:
-        config = RunConfig(**options.read_fields(RunConfig, args, *SETTINGS))
-        verdict = uvloop.run(execute(ChaosOptions(**options.read_fields(ChaosOptions, args), config=config)))
+        config = RunConfig(**options.read_dataclass_options(RunConfig, args, *SETTINGS))
+        verdict = uvloop.run(execute(ChaosOptions(**options.read_dataclass_options(ChaosOptions, args), config=config)))
     except LoscarError as error:
         log_format.report_error(error)
         return error.exit_code

@@ -27,15 +27,15 @@ from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices, as_indices
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 
-Doubles = NDArray[np.float64]
+Float64Array = NDArray[np.float64]
 
 
-class UnaccountedError(AssertionError):
+class AccountingError(AssertionError):
     """The records of a run contradict each other."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Taken:
+class SentContribution:
     """A contribution as recorded by its worker.
 
     Attributes:
@@ -51,14 +51,14 @@ class Taken:
     incarnation: bytes
     plan: RoundPlan
     term: int
-    base: int
+    base_digest: int
     sent: Floats
-    chosen: Indices | None = None
+    indices: Indices | None = None
     owner: Hashable = None
 
 
 @dataclass(frozen=True, slots=True)
-class FromAside:
+class AppliedAsyncUpdate:
     """A straggler's contribution that the server applied to its residual.
 
     Attributes:
@@ -73,11 +73,11 @@ class FromAside:
     plan: RoundPlan
     term: int
     weights: tuple[BucketWeights, ...]
-    base: int
+    base_digest: int
 
 
 @dataclass(frozen=True, slots=True)
-class Closed:
+class CommittedRound:
     """A round that a server committed.
 
     Attributes:
@@ -92,13 +92,13 @@ class Closed:
     plan: RoundPlan
     term: int
     weights: tuple[BucketWeights, ...]
-    parts: tuple[tuple[bytes, ...], ...]
-    aside: tuple[FromAside, ...] = ()
-    remainder_lost: bool = False
+    contributors: tuple[tuple[bytes, ...], ...]
+    async_updates: tuple[AppliedAsyncUpdate, ...] = ()
+    residual_lost: bool = False
 
 
 @dataclass
-class Content:
+class StateContent:
     """A state of the run, broken down by contribution.
 
     Attributes:
@@ -110,38 +110,42 @@ class Content:
     """
 
     vector: Floats
-    remainder: Floats
-    carried: dict[Hashable, Doubles] = field(default_factory=dict)
-    waiting: dict[Hashable, Doubles] = field(default_factory=dict)
-    inside: dict[Taken, int] = field(default_factory=dict)
+    residual: Floats
+    in_model: dict[Hashable, Float64Array] = field(default_factory=dict)
+    in_residual: dict[Hashable, Float64Array] = field(default_factory=dict)
+    included: dict[SentContribution, int] = field(default_factory=dict)
 
-    def copy(self) -> Content:
-        carried, waiting = ({key: sum_.copy() for key, sum_ in sums.items()} for sums in (self.carried, self.waiting))
-        return Content(self.vector.copy(), self.remainder.copy(), carried, waiting, self.inside.copy())
+    def copy(self) -> StateContent:
+        carried, waiting = (
+            {key: sum_.copy() for key, sum_ in sums.items()} for sums in (self.in_model, self.in_residual)
+        )
+        return StateContent(self.vector.copy(), self.residual.copy(), carried, waiting, self.included.copy())
 
-    def of(self, owner: Hashable) -> Doubles:
+    def total_of(self, owner: Hashable) -> Float64Array:
         """Return the sum of an owner's contributions in the model and the residual, float64 of shape (d,)."""
-        return self.carried.get(owner, np.zeros(self.vector.size)) + self.waiting.get(owner, 0.0)
+        return self.in_model.get(owner, np.zeros(self.vector.size)) + self.in_residual.get(owner, 0.0)
 
-    def count(self, contribution: Taken, bucket_mask: int) -> None:
+    def mark_included(self, contribution: SentContribution, bucket_mask: int) -> None:
         """Mark the buckets in a bitmap as included. Raises AccountingError if one is already included."""
-        if self.inside.get(contribution, 0) & bucket_mask:
-            raise UnaccountedError(f"round {contribution.plan.round}: a contribution is in twice")
-        self.inside[contribution] = self.inside.get(contribution, 0) | bucket_mask
+        if self.included.get(contribution, 0) & bucket_mask:
+            raise AccountingError(f"round {contribution.plan.round}: a contribution is in twice")
+        self.included[contribution] = self.included.get(contribution, 0) | bucket_mask
 
-    def add(self, sums: dict[Hashable, Doubles], contribution: Taken, indices: Indices, values: Floats) -> None:
+    def add(
+        self, sums: dict[Hashable, Float64Array], contribution: SentContribution, indices: Indices, values: Floats
+    ) -> None:
         """Add values of a contribution to its owner's sum in `in_model` or `in_residual`."""
         if contribution.owner is not None:
             sums.setdefault(contribution.owner, np.zeros(self.vector.size))[indices] += values
 
-    def carry(self, indices: Indices) -> None:
+    def move_to_model(self, indices: Indices) -> None:
         """Move the owners' sums at the given coordinates from the residual to the model."""
-        for owner, values in self.waiting.items():
-            self.carried.setdefault(owner, np.zeros(self.vector.size))[indices] += values[indices]
+        for owner, values in self.in_residual.items():
+            self.in_model.setdefault(owner, np.zeros(self.vector.size))[indices] += values[indices]
             values[indices] = 0
 
 
-class Account:
+class Accountant:
     """Stores the contributions of a run and recomputes its states from them.
 
     Args:
@@ -150,30 +154,30 @@ class Account:
         sizes: Bucket and message sizes of the run.
     """
 
-    def __init__(self, seed: int, dimension: int, sizes: TransferSizes) -> None:
+    def __init__(self, seed: int, num_parameters: int, sizes: TransferSizes) -> None:
         self._sizes = sizes
         self._seed = seed
-        self._dimension = dimension
-        self._taken: dict[tuple[bytes, RoundPlan], list[Taken]] = defaultdict(list)
+        self._num_parameters = num_parameters
+        self._contributions: dict[tuple[bytes, RoundPlan], list[SentContribution]] = defaultdict(list)
 
-    def initial(self, vector: Floats) -> Content:
+    def initial(self, vector: Floats) -> StateContent:
         """Return the content of the run's initial state."""
-        return Content(vector.copy(), np.zeros_like(vector))
+        return StateContent(vector.copy(), np.zeros_like(vector))
 
-    def take(self, contribution: Taken) -> None:
+    def record(self, contribution: SentContribution) -> None:
         """Record a contribution. Contributions must be recorded in the order in which they were made."""
         for key in {contribution.incarnation, worker_id_of(contribution.incarnation)}:
-            self._taken[key, contribution.plan].append(contribution)
+            self._contributions[key, contribution.plan].append(contribution)
 
-    def where(self, contribution: Taken) -> Indices:
+    def indices_of(self, contribution: SentContribution) -> Indices:
         """Return the coordinates of a contribution."""
         return (
-            as_indices(contribution.plan.indexer(self._seed, self._dimension))
-            if contribution.chosen is None
-            else contribution.chosen
+            as_indices(contribution.plan.indexer(self._seed, self._num_parameters))
+            if contribution.indices is None
+            else contribution.indices
         )
 
-    def find(self, incarnation: bytes, plan: RoundPlan, term: int) -> list[Taken]:
+    def find(self, incarnation: bytes, plan: RoundPlan, term: int) -> list[SentContribution]:
         """Return a member's contributions to a round, oldest first.
 
         The last one is usually the one that the server included. A worker that resumed from a checkpoint may have
@@ -184,18 +188,18 @@ class Account:
         """
         for key in (incarnation, worker_id_of(incarnation)):
             candidates = [
-                contribution for contribution in self._taken.get((key, plan), ()) if contribution.term <= term
+                contribution for contribution in self._contributions.get((key, plan), ()) if contribution.term <= term
             ]
             if candidates:
                 return candidates
-        raise UnaccountedError(f"round {plan.round} has a contribution of {incarnation.hex()} that nobody took")
+        raise AccountingError(f"round {plan.round} has a contribution of {incarnation.hex()} that nobody took")
 
-    def lose_remainder(self, content: Content) -> None:
+    def drop_residual(self, content: StateContent) -> None:
         """Discard the residual, as a server does when it recovers the state from a worker."""
-        content.remainder[:] = 0
-        content.waiting.clear()
+        content.residual[:] = 0
+        content.in_residual.clear()
 
-    def take_in(self, content: Content, update: FromAside) -> Taken:
+    def apply_async_update(self, content: StateContent, update: AppliedAsyncUpdate) -> SentContribution:
         """Apply a straggler's contribution to the residual, and return the contribution.
 
         Raises:
@@ -204,34 +208,35 @@ class Account:
         candidates = self.find(update.incarnation, update.plan, update.term)
         # A worker that was demoted twice may have had two asynchronous rounds with the same plan.
         contribution = next(
-            (contribution for contribution in reversed(candidates) if contribution.base == update.base), candidates[-1]
+            (contribution for contribution in reversed(candidates) if contribution.base_digest == update.base_digest),
+            candidates[-1],
         )
-        indices = self.where(contribution)
-        content.count(contribution, -1)
-        content.add(content.waiting, contribution, indices, contribution.sent)
-        buckets = update.plan.buckets(self._seed, self._dimension, sizes=self._sizes)
+        indices = self.indices_of(contribution)
+        content.mark_included(contribution, -1)
+        content.add(content.in_residual, contribution, indices, contribution.sent)
+        buckets = update.plan.buckets(self._seed, self._num_parameters, sizes=self._sizes)
         for bucket, weights in zip(buckets, update.weights, strict=False):  # The last weights are those of the buffers.
             positions = slice(bucket.start, bucket.stop)
-            content.remainder[indices[positions]] += aggregate(weights, [contribution.sent[positions]], bucket.size)
+            content.residual[indices[positions]] += aggregate(weights, [contribution.sent[positions]], bucket.size)
         return contribution
 
-    def close(self, content: Content, committed: Closed) -> Indices:
+    def commit_round(self, content: StateContent, committed: CommittedRound) -> Indices:
         """Advance `content` by one round in place, and return the coordinates of the round.
 
         Raises:
             AccountingError: If a contribution of the round was never recorded or is already included.
         """
-        if committed.remainder_lost:
-            self.lose_remainder(content)
-        for async_update in committed.aside:
-            self.take_in(content, async_update)
+        if committed.residual_lost:
+            self.drop_residual(content)
+        for async_update in committed.async_updates:
+            self.apply_async_update(content, async_update)
         plan, changed = committed.plan, [np.empty(0, np.int64)]
-        selected = as_indices(plan.indexer(self._seed, self._dimension))
-        buckets = plan.buckets(self._seed, self._dimension, sizes=self._sizes)
-        for index, members in enumerate(committed.parts):
+        selected = as_indices(plan.indexer(self._seed, self._num_parameters))
+        buckets = plan.buckets(self._seed, self._num_parameters, sizes=self._sizes)
+        for index, members in enumerate(committed.contributors):
             contributions = [self.find(incarnation, plan, committed.term)[-1] for incarnation in members]
             for contribution in contributions:
-                content.count(contribution, 1 << index)
+                content.mark_included(contribution, 1 << index)
             if index >= len(buckets):
                 continue  # This bucket holds buffers.
             bucket = buckets[index]
@@ -251,12 +256,12 @@ class Account:
                 contributions, updates, bucket_values, strict=True
             ):
                 update[slice(None) if top_k_indices is None else np.searchsorted(indices, top_k_indices)] = values
-                content.add(content.carried, contribution, indices if top_k_indices is None else top_k_indices, values)
-            mean = aggregate(committed.weights[index], updates, indices.size) + content.remainder[indices]
+                content.add(content.in_model, contribution, indices if top_k_indices is None else top_k_indices, values)
+            mean = aggregate(committed.weights[index], updates, indices.size) + content.residual[indices]
             decoded = self._rounded(mean, bucket, plan.wire_dtype)
             content.vector[indices] += decoded
-            content.remainder[indices] = mean - decoded
-            content.carry(indices)
+            content.residual[indices] = mean - decoded
+            content.move_to_model(indices)
             changed.append(indices)
         return np.concatenate(changed)
 
@@ -269,9 +274,9 @@ class Account:
         return decoded
 
 
-def _bucket_values(contribution: Taken, bucket: Bucket) -> tuple[Indices | None, Floats]:
+def _bucket_values(contribution: SentContribution, bucket: Bucket) -> tuple[Indices | None, Floats]:
     """Return the top-k coordinates (or None) and the values of a contribution within a bucket."""
-    if contribution.chosen is None:
+    if contribution.indices is None:
         return None, contribution.sent[bucket.start : bucket.stop]
-    start, stop = np.searchsorted(contribution.chosen, (bucket.start, bucket.stop))
-    return contribution.chosen[start:stop], contribution.sent[start:stop]
+    start, stop = np.searchsorted(contribution.indices, (bucket.start, bucket.stop))
+    return contribution.indices[start:stop], contribution.sent[start:stop]

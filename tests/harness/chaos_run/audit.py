@@ -25,7 +25,15 @@ from typing import Any
 
 import numpy as np
 
-from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
+from chaos_run.accounting import (
+    Accountant,
+    AccountingError,
+    AppliedAsyncUpdate,
+    CommittedRound,
+    Float64Array,
+    SentContribution,
+    StateContent,
+)
 from chaos_run.audit_log import read_sent
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
@@ -37,15 +45,15 @@ Event = dict[str, Any]
 ROUNDING = 2e-5
 """Largest rounding error per coordinate after thousands of merges in float32; contributions are about 1e-2."""
 
-LAST_ROUNDING = {WireDtype.FLOAT32: 0.0, WireDtype.INT4: 1 / 13}
+FINAL_ROUNDING = {WireDtype.FLOAT32: 0.0, WireDtype.INT4: 1 / 13}
 """Bound on the rounding error of a worker's last contribution, as a fraction of its largest value. No later round
 corrects this error. Other dtypes use `DEFAULT_FINAL_ROUNDING`.
 """
-OTHERS = 1 / 250
+DEFAULT_FINAL_ROUNDING = 1 / 250
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class FinalRecord:
     """The record that a worker writes when it exits.
 
     Attributes:
@@ -56,9 +64,9 @@ class Ending:
     """
 
     values: dict[str, Any]
-    live: Doubles
+    live: Float64Array
     anchor: Floats
-    learned: Doubles
+    learned: Float64Array
 
     @property
     def name(self) -> str:
@@ -66,7 +74,7 @@ class Ending:
 
 
 @dataclass
-class Evidence:
+class RunRecords:
     """All records of a run.
 
     Attributes:
@@ -76,23 +84,23 @@ class Evidence:
     """
 
     events: list[Event]
-    sent: dict[str, list[Taken]]
-    endings: list[Ending]
+    sent: dict[str, list[SentContribution]]
+    final_records: list[FinalRecord]
 
     @classmethod
-    def read(cls, directory: Path, names: Sequence[str]) -> Evidence:
+    def read(cls, directory: Path, names: Sequence[str]) -> RunRecords:
         final_records = []
         for path in (directory / f"{name}.json" for name in names):
             if path.exists():
                 with np.load(path.with_suffix(".npz")) as arrays:
-                    final_records.append(Ending(json.loads(path.read_text(encoding="utf-8")), **arrays))
+                    final_records.append(FinalRecord(json.loads(path.read_text(encoding="utf-8")), **arrays))
         sent = {path.name: list(read_sent(path)) for path in sorted(directory.glob("*.sent"))}
         return cls(read_events(directory / "events.jsonl"), sent, final_records)
 
-    def owned(self) -> Iterator[Taken]:
+    def owned_contributions(self) -> Iterator[SentContribution]:
         """Yield each contribution with `owner` set to the worker in whose final balance it counts."""
         owners: dict[tuple[str, int], str] = {}
-        for final_record in self.endings:
+        for final_record in self.final_records:
             for file, first, end in final_record.values["lives"]:
                 owners |= dict.fromkeys(((file, number) for number in range(first, end)), final_record.name)
         for file, contributions in self.sent.items():
@@ -101,7 +109,7 @@ class Evidence:
 
 
 @dataclass
-class Audit:
+class AuditResult:
     """Result of an audit.
 
     `failures` is empty if the audit passed. `servers` counts the server processes that served the run in succession.
@@ -111,32 +119,34 @@ class Audit:
     rounds: int = 0
     committed: int = 0
     included: int = 0
-    aside: int = 0
+    async_included: int = 0
     lost: int = 0
     doubled: int = 0
     servers: int = 0
-    ledgers: list[dict[str, Any]] = field(default_factory=list)
-    live_mean: Doubles | None = None
+    balances: list[dict[str, Any]] = field(default_factory=list)
+    live_mean: Float64Array | None = None
 
-    def figures(self) -> dict[str, Any]:
+    def summary(self) -> dict[str, Any]:
         """Return the fields that the audit adds to the verdict."""
         return {
             "rounds": self.rounds,
             "rounds_committed": self.committed,
             "rounds_abandoned": self.committed - self.rounds,
             "contributions_in_consensus": self.included,
-            "async_contributions": self.aside,
+            "async_contributions": self.async_included,
             "contributions_lost": self.lost,
             "contributions_doubled": self.doubled,
-            "ledger": self.ledgers,
+            "ledger": self.balances,
         }
 
 
-def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Event, Closed]]:
+def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Event, CommittedRound]]:
     """Return the rounds that lead to a state, oldest first, by following the digest chain."""
-    committed: dict[tuple[int, int], tuple[Event, Closed]] = {}
-    applied_at: dict[tuple[int, int], list[FromAside]] = defaultdict(list)  # Keyed by the preceding position.
-    async_updates: list[FromAside] = []  # Applied since this server's last round, or restored from its checkpoint.
+    committed: dict[tuple[int, int], tuple[Event, CommittedRound]] = {}
+    applied_at: dict[tuple[int, int], list[AppliedAsyncUpdate]] = defaultdict(list)  # Keyed by the preceding position.
+    async_updates: list[
+        AppliedAsyncUpdate
+    ] = []  # Applied since this server's last round, or restored from its checkpoint.
     lost = False
     for e in events:
         match e["event"]:
@@ -149,40 +159,42 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
             case "async-update":
                 weights = weights_from_fields(e)
                 async_updates.append(
-                    FromAside(bytes.fromhex(e["member"]), plan_from_fields(e), e["term"], weights, e["previous"])
+                    AppliedAsyncUpdate(
+                        bytes.fromhex(e["member"]), plan_from_fields(e), e["term"], weights, e["previous"]
+                    )
                 )
                 applied_at[tuple(e["position"])].append(async_updates[-1])
             case "round":
                 contributors = tuple(tuple(map(bytes.fromhex, bucket)) for bucket in e["buckets"])
-                committed_round = Closed(
+                committed_round = CommittedRound(
                     plan_from_fields(e), e["term"], weights_from_fields(e), contributors, tuple(async_updates), lost
                 )
                 committed[e["round"], e["digest"]] = e, committed_round
                 async_updates, lost = [], False
-    rounds: list[tuple[Event, Closed]] = []
+    rounds: list[tuple[Event, CommittedRound]] = []
     while entry := committed.get((round_, digest)):
         rounds.append(entry)
         round_, digest = round_ - 1, entry[0]["previous"]
     return rounds[::-1]
 
 
-def replay(accountant: Account, initial: Floats, rounds: Sequence[tuple[Event, Closed]]) -> Content:
+def replay(accountant: Accountant, initial: Floats, rounds: Sequence[tuple[Event, CommittedRound]]) -> StateContent:
     """Recompute the final state. Raises AccountingError if a round differs from the server's log."""
     content, no_buffers = accountant.initial(initial), np.empty(0, np.float32)
     digest = GlobalModelReplica.initial(initial, no_buffers).digest
     for event, committed_round in rounds:
         if event["previous"] != digest:
-            raise UnaccountedError(f"round {committed_round.plan.round} does not build on the state before it")
-        indices = accountant.close(content, committed_round)
+            raise AccountingError(f"round {committed_round.plan.round} does not build on the state before it")
+        indices = accountant.commit_round(content, committed_round)
         before = GlobalModelReplica(initial, no_buffers, digest=digest)
         digest = before.next_digest(committed_round.plan, indices, content.vector[indices], None)
         if digest != event["digest"]:
-            raise UnaccountedError(f"round {committed_round.plan.round} cannot be computed from what was sent")
+            raise AccountingError(f"round {committed_round.plan.round} cannot be computed from what was sent")
     return content
 
 
 def balance(
-    final_record: Ending, contributions: Sequence[Taken], accountant: Account, content: Content
+    final_record: FinalRecord, contributions: Sequence[SentContribution], accountant: Accountant, content: StateContent
 ) -> dict[str, Any]:
     """Compare the sum of a worker's steps with its included contributions plus its unsent progress.
 
@@ -193,16 +205,18 @@ def balance(
         content: Content of the final state.
     """
     unsent = final_record.live - final_record.anchor.astype(np.float64)
-    error = final_record.learned - unsent - content.of(final_record.name)
+    error = final_record.learned - unsent - content.total_of(final_record.name)
     rounded = (
-        LAST_ROUNDING.get(t.plan.wire_dtype, OTHERS) * _largest(t) for t in contributions if t.plan.kind.ends_training
+        FINAL_ROUNDING.get(t.plan.wire_dtype, DEFAULT_FINAL_ROUNDING) * _largest(t)
+        for t in contributions
+        if t.plan.kind.ends_training
     )
     allowed = ROUNDING + max(rounded, default=0.0)
     worst = float(np.abs(error).max())
     lost = doubled = 0
     for contribution in contributions if not worst <= allowed else ():
-        indices = accountant.where(contribution)
-        sign = -1 if contribution in content.inside else 1
+        indices = accountant.indices_of(contribution)
+        sign = -1 if contribution in content.included else 1
         if _largest(contribution) > 2 * allowed and np.abs(error[indices] - sign * contribution.sent).max() <= allowed:
             error[indices] -= sign * contribution.sent
             lost, doubled = lost + (sign > 0), doubled + (sign < 0)
@@ -211,7 +225,7 @@ def balance(
         **{key: values[key] for key in ("name", "steps", "reconnects")},
         "lives": len(values["lives"]),
         "sent": values["contributions"]["sent"],
-        "in_consensus": sum(contribution in content.inside for contribution in contributions),
+        "in_consensus": sum(contribution in content.included for contribution in contributions),
         "lost": lost,
         "doubled": doubled,
         "error": worst,
@@ -220,13 +234,13 @@ def balance(
     }
 
 
-def _largest(contribution: Taken) -> float:
+def _largest(contribution: SentContribution) -> float:
     return float(np.abs(contribution.sent).max(initial=0.0))
 
 
 def audit(
-    records: Evidence, names: Sequence[str], seed: int, initial: Floats, sizes: TransferSizes = TransferSizes()
-) -> Audit:
+    records: RunRecords, names: Sequence[str], seed: int, initial: Floats, sizes: TransferSizes = TransferSizes()
+) -> AuditResult:
     """Audit a finished run.
 
     Args:
@@ -236,9 +250,9 @@ def audit(
         initial: Initial parameters of the model.
         sizes: Bucket and message sizes of the run.
     """
-    result = Audit()
+    result = AuditResult()
     fail = result.failures.append
-    final_records = records.endings
+    final_records = records.final_records
     result.committed = sum(e["event"] == "round" for e in records.events)
     server_events = [e["event"] for e in records.events if e["event"] in ("serving", "running")]
     result.servers = list(pairwise(server_events)).count(("serving", "running"))
@@ -257,25 +271,25 @@ def audit(
         fail("the final state does not go back to round 1 in the server's log")
         return result
     result.rounds = rounds[-1][1].plan.round
-    accountant, contributions_of = Account(seed, initial.size, sizes), defaultdict[str, list[Taken]](list)
-    for contribution in records.owned():
-        accountant.take(contribution)
+    accountant, contributions_of = Accountant(seed, initial.size, sizes), defaultdict[str, list[SentContribution]](list)
+    for contribution in records.owned_contributions():
+        accountant.record(contribution)
         if contribution.owner is not None:
             contributions_of[str(contribution.owner)].append(contribution)
     try:
         content = replay(accountant, initial, rounds)
-    except UnaccountedError as error:
+    except AccountingError as error:
         fail(str(error))
         return result
     if content.vector.tobytes() != first.anchor.tobytes():
         fail("the replayed consensus is not the one that the workers hold")
-    result.included = len(content.inside)
-    result.aside = sum(contribution.plan.kind.is_async for contribution in content.inside)
+    result.included = len(content.included)
+    result.async_included = sum(contribution.plan.kind.is_async for contribution in content.included)
     for e in final_records:
         if rounds[-1][1].plan.kind.ends_training and e.live.astype(np.float32).tobytes() != e.anchor.tobytes():
             fail(f"{e.name}: its model is not the run's")
         worker_balance = balance(e, contributions_of[e.name], accountant, content)
-        result.ledgers.append(worker_balance)
+        result.balances.append(worker_balance)
         if not worker_balance["error"] <= worker_balance["allowed"]:
             lost, doubled = worker_balance["lost"], worker_balance["doubled"]
             detail = f": {lost} contributions lost, {doubled} counted twice" if lost or doubled else ""

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from chaos_run.accounting import Taken
+from chaos_run.accounting import SentContribution
 from loscar.session import Session
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
@@ -34,11 +34,11 @@ from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.system.atomic_files import write_json
 from loscar_server.event_log import plan_from_fields, plan_to_fields
 
-Lives = list[tuple[str, int, int]]
+RecordRanges = list[tuple[str, int, int]]
 """For each process of a worker, its contribution file and the half-open range of records that count."""
 
 
-def read_sent(path: Path) -> Iterator[Taken]:
+def read_sent(path: Path) -> Iterator[SentContribution]:
     """Yield the contributions in a file. A truncated last record was never sent and is skipped."""
     data, offset = path.read_bytes(), 0
     incarnation = bytes.fromhex(path.name.split(".")[-3])
@@ -51,7 +51,7 @@ def read_sent(path: Path) -> Iterator[Taken]:
         if line["chosen"]:
             indices = np.frombuffer(data, "<i8", size, start + 4 * size).astype(np.int64)
         sent = np.frombuffer(data, "<f4", size, start).astype(np.float32)
-        yield Taken(incarnation, plan_from_fields(line), line["term"], line["base"], sent, indices)
+        yield SentContribution(incarnation, plan_from_fields(line), line["term"], line["base"], sent, indices)
 
 
 def write_sent(file: int, record: ContributionRecord, base: int) -> None:
@@ -76,15 +76,17 @@ class AuditLog:
         earlier_ranges: Contributions of the worker's earlier processes that count.
     """
 
-    def __init__(self, folder: Path, name: str, model: nn.Module, saved: Mapping[str, Any] | None = None) -> None:
-        self._directory = folder
+    def __init__(self, directory: Path, name: str, model: nn.Module, saved: Mapping[str, Any] | None = None) -> None:
+        self._directory = directory
         self._name = name
         self._model = model
         self._file, self._file_name = -1, ""
         self._num_recorded = 0  # Number of contributions made by this process.
         self._first = 0  # Index of the first of them that counts.
         self._sent_before = 0 if saved is None else saved["sent"]
-        self.lives: Lives = [] if saved is None else [(file, first, end) for file, first, end in saved["lives"]]
+        self.earlier_ranges: RecordRanges = (
+            [] if saved is None else [(file, first, end) for file, first, end in saved["lives"]]
+        )
         self.learned = np.zeros(self.live().size) if saved is None else saved["learned"].numpy().copy()
         self._step_offset = self._merge_offset = self.live()  # Model minus `learned`, before a step or merge.
 
@@ -95,11 +97,11 @@ class AuditLog:
 
     # --- training -------------------------------------------------------------------------------------------
 
-    def stepping(self, *_: object) -> None:
+    def before_step(self, *_: object) -> None:
         """Record the model before an optimizer step."""
         self._step_offset = self.live() - self.learned
 
-    def stepped(self, *_: object) -> None:
+    def after_step(self, *_: object) -> None:
         """Add the optimizer step that just finished to `learned`."""
         self.learned = self.live() - self._step_offset
 
@@ -120,7 +122,7 @@ class AuditLog:
         match update:
             case ResetUpdate(indices=None):
                 self.learned[:] = 0
-                self.lives, self._first = [], self._num_recorded
+                self.earlier_ranges, self._first = [], self._num_recorded
             case ResetUpdate():
                 self.learned = self.live() - self._merge_offset
             case CatchUpUpdate(indices, anchor, new_anchor, long_absence=True):
@@ -129,9 +131,9 @@ class AuditLog:
 
     # --- records --------------------------------------------------------------------------------------------
 
-    def _all_ranges(self, sent: int) -> Lives:
+    def _all_ranges(self, sent: int) -> RecordRanges:
         """Return the record ranges of all processes. `sent` is the count in the worker's contribution log."""
-        return [*self.lives, (self._file_name, self._first, sent - self._sent_before)]
+        return [*self.earlier_ranges, (self._file_name, self._first, sent - self._sent_before)]
 
     def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the state to save alongside `session_state`, which must have been created just now."""

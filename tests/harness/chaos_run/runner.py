@@ -36,7 +36,7 @@ LINKS = ("rtt=4ms,rate=50mbit", "rtt=20ms,rate=50mbit", "rtt=60ms,rate=20mbit", 
 SLOW_LINK = LinkSpec.parse("rtt=2.5s,rate=1mbit")
 """A link slow enough to turn its worker into a straggler."""
 
-START_S, SETTLE_S, END_S = 120.0, 60.0, 60.0
+START_S, RECOVERY_S, END_S = 120.0, 60.0, 60.0
 STATUS_S, EVENT_S = 0.1, 0.003
 AHEAD_S = 0.04
 """Time for a commit to reach the worker with the fastest link."""
@@ -108,8 +108,8 @@ class ChaosRun:
         seconds: Time from the start of the run until all workers had recovered from the last fault.
     """
 
-    def __init__(self, options: ChaosOptions, folder: Path, faults: list[Fault]) -> None:
-        self.folder = folder
+    def __init__(self, options: ChaosOptions, directory: Path, faults: list[Fault]) -> None:
+        self.directory = directory
         self.injected: Counter[str] = Counter()
         self.failures: list[str] = []
         self.seconds = 0.0
@@ -161,7 +161,7 @@ class ChaosRun:
 
     def _command(self, process: Process) -> tuple[str, dict[str, Any]]:
         """Return the program and settings of a process. The server uses checkpoints only on every second start."""
-        options, directory = self._options, self.folder
+        options, directory = self._options, self.directory
         if process is self.server:
             settings = {
                 **to_settings(self.config),
@@ -201,7 +201,7 @@ class ChaosRun:
         while True:
             process.killed = False
             program, settings = self._command(process)
-            process.child = await self._children.start(program, settings, self.folder / f"{process.name}.log")
+            process.child = await self._children.start(program, settings, self.directory / f"{process.name}.log")
             process.starts += 1
             status = await process.child.process.wait()
             if self._ending or (status == 0 and not process.killed):
@@ -276,7 +276,7 @@ class ChaosRun:
 
     async def _wait_for_rounds(self, count: int) -> None:
         """Wait until `count` more rounds appear in the event log."""
-        with (self.folder / "events.jsonl").open("rb") as events:
+        with (self.directory / "events.jsonl").open("rb") as events:
             events.seek(0, os.SEEK_END)
             while (count := count - events.read().count(b'"event":"round"')) > 0:  # noqa: ASYNC110 - a file has no event
                 await asyncio.sleep(EVENT_S)
@@ -307,9 +307,9 @@ class ChaosRun:
             active = sum(m.state in ("active", "straggler") for m in reply.members)
             return reply.phase == "running" and active == self._options.workers
 
-        reply = await self._until("all workers to reconnect", SETTLE_S, all_active)
+        reply = await self._until("all workers to reconnect", RECOVERY_S, all_active)
         goal = self._options.calm_rounds + reply.round
-        await self._until("rounds to advance", SETTLE_S, lambda s: s.round >= goal and all_active(s))
+        await self._until("rounds to advance", RECOVERY_S, lambda s: s.round >= goal and all_active(s))
 
     async def _wait_for_exit(self) -> None:
         """Wait until every worker has exited on its own."""
@@ -321,8 +321,8 @@ class ChaosRun:
             left = [w.name for w in self.workers if not w.ended.is_set()]
             raise WorkerFailedError(f"{', '.join(left)} did not end within {END_S:g} s") from None
 
-    def left_behind(self) -> list[str]:
+    def leftovers(self) -> list[str]:
         """Return descriptions of leftover processes and partially written files."""
         commands = {p.pid: " ".join(p.info["cmdline"] or ()) for p in psutil.process_iter(["cmdline"])}
-        processes = [f"process {pid} {text}" for pid, text in commands.items() if f"{self.folder}/" in text]
-        return processes + [f"file {p.relative_to(self.folder)}" for p in sorted(self.folder.rglob("*.part"))]
+        processes = [f"process {pid} {text}" for pid, text in commands.items() if f"{self.directory}/" in text]
+        return processes + [f"file {p.relative_to(self.directory)}" for p in sorted(self.directory.rglob("*.part"))]

@@ -39,7 +39,7 @@ async def execute(options: ChaosOptions) -> dict[str, Any]:
 async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     import torch
 
-    from chaos_run.audit import Audit, Evidence, audit
+    from chaos_run.audit import AuditResult, RunRecords, audit
     from loscar._torch.flat_model import FlatModel
     from loscar.tasks import load_task
 
@@ -50,7 +50,9 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     initial = view.read_parameters()
     names = [f"w{i}" for i in range(options.workers)]
 
-    async def attempt(name: str, attempted: ChaosOptions, disturbed: bool) -> tuple[ChaosRun, Audit, float | None]:
+    async def attempt(
+        name: str, attempted: ChaosOptions, disturbed: bool
+    ) -> tuple[ChaosRun, AuditResult, float | None]:
         directory = base / name
         directory.mkdir(parents=True)
         run = ChaosRun(attempted, directory, plan_faults(attempted) if disturbed else [])
@@ -58,14 +60,14 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
             await run.run()
         except LoscarError as error:
             run.failures.append(str(error))
-        result = audit(Evidence.read(directory, names), names, run.config.seed, initial)
+        result = audit(RunRecords.read(directory, names), names, run.config.seed, initial)
         if result.live_mean is None:
             return run, result, None
         view.load_parameters(result.live_mean.astype("float32"))
         return run, result, task.evaluate(model).accuracy
 
     run, result, accuracy = await attempt("disturbed", options, disturbed=True)
-    left = run.left_behind()
+    left = run.leftovers()
     failures = run.failures + result.failures + [f"left behind: {text}" for text in left]
     verdict: dict[str, Any] = {
         "seed": options.seed,
@@ -76,7 +78,7 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
         "server_starts": run.server.starts,
         "worker_starts": [w.starts for w in run.workers],
         "deaths": {"server": max(0, result.servers - 1), "worker": sum(w.starts - 1 for w in run.workers)},
-        **result.figures(),
+        **result.summary(),
         "accuracy": accuracy,
         "accuracy_undisturbed": None,
         "left_behind": left,
@@ -86,7 +88,7 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
         other, baseline_result, expected = await attempt("undisturbed", baseline_options, disturbed=False)
         failures += [f"undisturbed: {text}" for text in other.failures + baseline_result.failures]
         verdict["accuracy_undisturbed"] = expected
-        verdict["rounds_undisturbed"] = baseline_result.figures()["rounds"]
+        verdict["rounds_undisturbed"] = baseline_result.summary()["rounds"]
         if accuracy is not None and expected is not None and accuracy < expected - ACCURACY_MARGIN:
             failures.append(f"accuracy {accuracy:.4f} where the undisturbed run reached {expected:.4f}")
     verdict["failures"] = failures

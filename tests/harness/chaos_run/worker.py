@@ -27,8 +27,8 @@ def run(worker_options: WorkerOptions, directory: Path) -> int:
 
     def make_audit_log(model: nn.Module, saved: dict[str, Any] | None) -> AuditLog:
         audit_log = AuditLog(directory, str(worker_options.name), model, saved)
-        register_optimizer_step_pre_hook(audit_log.stepping)
-        register_optimizer_step_post_hook(audit_log.stepped)
+        register_optimizer_step_pre_hook(audit_log.before_step)
+        register_optimizer_step_post_hook(audit_log.after_step)
         audit_logs.append(audit_log)
         return audit_log
 
@@ -40,7 +40,7 @@ def run(worker_options: WorkerOptions, directory: Path) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m chaos_run.worker")
-    options.add_fields(parser, WorkerOptions)
+    options.add_dataclass_options(parser, WorkerOptions)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--exit-with-parent", action="store_true")
     log_format.configure("info", log_format.default_format())
@@ -48,7 +48,7 @@ def main() -> int:
         args = parser.parse_args(expand_config_file(["worker", *sys.argv[1:]])[1:])
         if args.exit_with_parent:
             exit_with_parent()
-        return run(WorkerOptions(**options.read_fields(WorkerOptions, args)), args.folder)
+        return run(WorkerOptions(**options.read_dataclass_options(WorkerOptions, args)), args.folder)
     except LoscarError as error:
         log_format.report_error(error)
         return error.exit_code

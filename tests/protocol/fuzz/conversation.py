@@ -35,16 +35,16 @@ from loscar_proto.convert.messages import (
 )
 from loscar_proto.formats.checkpoint import encode_worker_state
 
-RUN = b"r" * 16
+RUN_ID = b"r" * 16
 PEERS = 4
-LISTENER = 1
+RECORDED_PEER = 1
 """Peer whose incoming messages are recorded as inputs for the worker target."""
 
-MOST_FRAMES = 200
-MESSAGE, GONE, TICK, DRAINED, STOP = range(5)
+MAX_FRAMES = 200
+MESSAGE, DISCONNECT, TICK, DRAINED, STOP = range(5)
 
 PLAIN = Layout((TensorSpec("w", (6, 5), "float32"), TensorSpec("b", (6,), "float32")))
-NORMALISED = Layout(PLAIN.parameters, (TensorSpec("running_mean", (4,), "float32"),))
+WITH_BUFFERS = Layout(PLAIN.parameters, (TensorSpec("running_mean", (4,), "float32"),))
 
 LIMITS = ServerLimits(
     min_workers=2,
@@ -55,10 +55,10 @@ LIMITS = ServerLimits(
     round_timeout_s=5.0,
 )
 SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
-    (NORMALISED, RunConfig(), LIMITS),
+    (WITH_BUFFERS, RunConfig(), LIMITS),
     (PLAIN, RunConfig(density=0.25, local_steps=1), LIMITS),
     (
-        NORMALISED,
+        WITH_BUFFERS,
         RunConfig(density=0.5, local_steps=1, wire_dtype=WireDtype.INT8, rounds=8, final_round=FinalRound.NONE),
         ServerLimits(start_delay_s=0.5, recovery_timeout_s=5.0, divergence_factor=3.0),
     ),
@@ -68,19 +68,19 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
         ServerLimits(start_delay_s=0.5, max_workers=3),
     ),
     (
-        NORMALISED,
+        WITH_BUFFERS,
         RunConfig(density=1.0, local_steps=1, selection=SelectionKind.ALL, wire_dtype=WireDtype.FLOAT16, rounds=6),
         LIMITS,
     ),
     (
-        NORMALISED,
+        WITH_BUFFERS,
         RunConfig(coordinates=7, local_steps=1, selection=SelectionKind.TOPK, wire_dtype=WireDtype.INT8),
         ServerLimits(start_delay_s=0.5, recovery_timeout_s=5.0, divergence_factor=3.0, round_timeout_s=5.0),
     ),
 )
 
 
-def is_of_worker(data: bytes) -> bool:
+def targets_worker(data: bytes) -> bool:
     """Return whether an input targets a worker rather than a server."""
     return bool(data) and data[0] % (2 * len(SERVERS)) >= len(SERVERS)
 
@@ -92,7 +92,7 @@ class WorkerTarget:
         layout = SERVERS[config_index % len(SERVERS)][0]
         vector, buffers = np.zeros(layout.num_parameters, np.float32), np.zeros(layout.buffer_size, np.float32)
         self.engine = WorkerStateMachine(
-            f"w{LISTENER}", bytes([LISTENER + 1]) * 16, layout, vector, buffers, run_id=RUN
+            f"w{RECORDED_PEER}", bytes([RECORDED_PEER + 1]) * 16, layout, vector, buffers, run_id=RUN_ID
         )
         self.opened: we.RoundOpened | None = None
         self.merged = 0
@@ -109,16 +109,16 @@ class WorkerTarget:
         if self.ended:
             return
         try:
-            self.carry_out(self.engine.on_message(decode_server_message(data)))
+            self.apply_effects(self.engine.on_message(decode_server_message(data)))
         except LoscarError:
             self.ended = True
             self.engine.on_disconnect()
 
-    def gone(self) -> None:
+    def disconnect(self) -> None:
         self.engine.on_disconnect()
         self.connect()
 
-    def beat(self) -> None:
+    def heartbeat(self) -> None:
         encode_worker_message(self.engine.make_heartbeat(1, WorkerReport(steps=1)))
 
     def snapshot(self) -> None:
@@ -137,7 +137,7 @@ class WorkerTarget:
         for message in messages:
             decode_worker_message(encode_worker_message(message))
 
-    def carry_out(self, effects: list[we.WorkerEffect]) -> None:
+    def apply_effects(self, effects: list[we.WorkerEffect]) -> None:
         for effect in effects:
             match effect:
                 case we.SendMessage(message):
@@ -153,18 +153,18 @@ class WorkerTarget:
                     pass
 
     def finish(self) -> None:
-        self.gone()
+        self.disconnect()
         with contextlib.suppress(ConfigError):  # Raised if the worker has not joined yet.
             encode_worker_state(export_worker(self.engine))
 
 
-class Target:
+class ServerTarget:
     """A server machine that decodes its input and encodes everything that it sends."""
 
     def __init__(self, config_index: int) -> None:
         self.layout, config, limits = SERVERS[config_index % len(SERVERS)]
         self.now = 0.0
-        self.machine = ServerStateMachine(config, limits, RUN, self.now)
+        self.machine = ServerStateMachine(config, limits, RUN_ID, self.now)
         self.closed: set[int] = set()
         self.sent: dict[int, deque[bytes]] = {peer: deque(maxlen=64) for peer in range(PEERS)}
 
@@ -174,28 +174,28 @@ class Target:
         try:
             message = decode_worker_message(data)
         except LoscarError as error:
-            self.carry_out(self.machine.reject(peer, error, self.now))
+            self.apply_effects(self.machine.reject(peer, error, self.now))
             return
-        self.carry_out(self.machine.on_message(peer, message, self.now))
+        self.apply_effects(self.machine.on_message(peer, message, self.now))
 
-    def gone(self, peer: int) -> None:
+    def disconnect(self, peer: int) -> None:
         """Break the stream. The next message from this peer number starts a new stream."""
         self.closed.discard(peer)
         self.sent[peer].clear()
-        self.carry_out(self.machine.on_disconnect(peer, self.now))
+        self.apply_effects(self.machine.on_disconnect(peer, self.now))
 
     def tick(self, seconds: float) -> None:
         self.now += seconds
-        self.carry_out(self.machine.tick(self.now))
+        self.apply_effects(self.machine.tick(self.now))
         self.machine.next_wakeup()
 
     def drained(self, peer: int) -> None:
-        self.carry_out(self.machine.on_outbox_empty(peer, self.now))
+        self.apply_effects(self.machine.on_outbox_empty(peer, self.now))
 
     def stop(self) -> None:
-        self.carry_out(self.machine.request_stop("fuzzing", self.now))
+        self.apply_effects(self.machine.request_stop("fuzzing", self.now))
 
-    def carry_out(self, effects: list[fx.ServerEffect]) -> None:
+    def apply_effects(self, effects: list[fx.ServerEffect]) -> None:
         for effect in effects:
             match effect:
                 case fx.SendToPeers(peers, message):
@@ -212,13 +212,13 @@ class Target:
         self.tick(1.0)
         self.tick(1000.0)
         list(self.machine.iter_saved_state())
-        self.carry_out(self.machine.shut_down(self.now))
+        self.apply_effects(self.machine.shut_down(self.now))
 
 
 def frames(data: bytes) -> Iterator[tuple[int, int, bytes]]:
     """Yield the operation, argument and payload of each frame. The last payload may be truncated."""
     offset = 1
-    for _ in range(MOST_FRAMES):
+    for _ in range(MAX_FRAMES):
         if offset >= len(data):
             return
         operation, argument = data[offset] % 5, data[offset] // 5
@@ -232,9 +232,9 @@ def frames(data: bytes) -> Iterator[tuple[int, int, bytes]]:
         yield operation, argument, payload
 
 
-def drive(data: bytes) -> Target | WorkerTarget:
+def drive(data: bytes) -> ServerTarget | WorkerTarget:
     """Run one input."""
-    return _drive_worker(data) if is_of_worker(data) else _drive_server(data)
+    return _drive_worker(data) if targets_worker(data) else _drive_server(data)
 
 
 def _drive_worker(data: bytes) -> WorkerTarget:
@@ -242,23 +242,23 @@ def _drive_worker(data: bytes) -> WorkerTarget:
     for operation, _, payload in frames(data):
         if operation == MESSAGE:
             target.message(payload)
-        elif operation == GONE:
-            target.gone()
+        elif operation == DISCONNECT:
+            target.disconnect()
         elif operation == TICK:
-            target.beat()
+            target.heartbeat()
         else:
             target.snapshot()
     target.finish()
     return target
 
 
-def _drive_server(data: bytes) -> Target:
-    target = Target(data[0] if data else 0)
+def _drive_server(data: bytes) -> ServerTarget:
+    target = ServerTarget(data[0] if data else 0)
     for operation, argument, payload in frames(data):
         if operation == MESSAGE:
             target.message(argument % PEERS, payload)
-        elif operation == GONE:
-            target.gone(argument % PEERS)
+        elif operation == DISCONNECT:
+            target.disconnect(argument % PEERS)
         elif operation == TICK:
             target.tick(argument * 0.25)
         elif operation == DRAINED:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 import numpy as np
-from conversation import DRAINED, GONE, LISTENER, MESSAGE, RUN, SERVERS, STOP, TICK, Target
+from conversation import DISCONNECT, DRAINED, MESSAGE, RECORDED_PEER, RUN_ID, SERVERS, STOP, TICK, ServerTarget
 
 from loscar_core.protocol.messages import ServerMessage, WorkerReport
 from loscar_core.worker import effects as we
@@ -24,9 +24,9 @@ class Recorder:
     """Runs well-behaved workers and a server in lockstep, and records what the server and one worker receive."""
 
     def __init__(self, config_index: int) -> None:
-        self.target = Target(config_index)
+        self.target = ServerTarget(config_index)
         self.data = bytearray([config_index])
-        self.heard = bytearray([config_index + len(SERVERS)])
+        self.worker_data = bytearray([config_index + len(SERVERS)])
         self.engines: dict[int, WorkerStateMachine] = {}
         self.open: dict[int, we.RoundOpened] = {}
         self.rng = np.random.default_rng(config_index)
@@ -35,8 +35,8 @@ class Recorder:
         _write(self.data, operation, argument, payload)
 
     def _record_worker_input(self, peer: int, operation: int, payload: bytes = b"") -> None:
-        if peer == LISTENER:
-            _write(self.heard, operation, 0, payload)
+        if peer == RECORDED_PEER:
+            _write(self.worker_data, operation, 0, payload)
 
     def up(self, peer: int, payload: bytes) -> None:
         self._frame(MESSAGE, peer, payload)
@@ -47,25 +47,25 @@ class Recorder:
         if engine is None:
             vector = self.rng.normal(size=layout.num_parameters).astype(np.float32)
             buffers = np.zeros(layout.buffer_size, np.float32)
-            engine = WorkerStateMachine(f"w{peer}", bytes([peer + 1]) * 16, layout, vector, buffers, run_id=RUN)
+            engine = WorkerStateMachine(f"w{peer}", bytes([peer + 1]) * 16, layout, vector, buffers, run_id=RUN_ID)
         self.engines[peer] = engine
         self.up(peer, encode(engine.make_hello()))
-        self.settle()
+        self.deliver_all()
 
     def tick(self, quarters: int) -> None:
         self._frame(TICK, quarters)
         self.target.tick(quarters * 0.25)
-        self.settle()
+        self.deliver_all()
 
-    def lose(self, peer: int) -> WorkerStateMachine:
-        self._frame(GONE, peer)
-        self._record_worker_input(peer, GONE)
-        self.target.gone(peer)
+    def disconnect(self, peer: int) -> WorkerStateMachine:
+        self._frame(DISCONNECT, peer)
+        self._record_worker_input(peer, DISCONNECT)
+        self.target.disconnect(peer)
         engine = self.engines.pop(peer)
         engine.on_disconnect()
         return engine
 
-    def settle(self) -> None:
+    def deliver_all(self) -> None:
         """Deliver messages until none are left."""
         moved = True
         while moved:
@@ -76,11 +76,11 @@ class Recorder:
                     moved = True
                     payload = outbox.popleft()
                     self._record_worker_input(peer, MESSAGE, payload)
-                    self.answered(peer, engine, decode_server_message(payload))
+                    self.deliver_to_worker(peer, engine, decode_server_message(payload))
                 self._frame(DRAINED, peer)
                 self.target.drained(peer)
 
-    def answered(self, peer: int, engine: WorkerStateMachine, message: ServerMessage) -> None:
+    def deliver_to_worker(self, peer: int, engine: WorkerStateMachine, message: ServerMessage) -> None:
         for effect in engine.on_message(message):
             match effect:
                 case we.SendMessage(reply):
@@ -96,12 +96,12 @@ class Recorder:
         self._record_worker_input(peer, DRAINED)
         if opened is not None and not opened.contributed:
             values = self.rng.normal(size=opened.indices.size).astype(np.float32)
-            if peer == LISTENER:  # Match `WorkerTarget`, since a top-k aggregate depends on the values.
+            if peer == RECORDED_PEER:  # Match `WorkerTarget`, since a top-k aggregate depends on the values.
                 values = engine.anchor.gather(opened.plan, opened.indices, 0, values.size) + np.float32(0.25)
             buffers = np.ones(self.target.layout.buffer_size, np.float32)
             for message in engine.make_contribution(opened, values, buffers, 1, 0) or []:
                 self.up(peer, encode(message))
-        self.settle()
+        self.deliver_all()
 
 
 def honest_runs() -> list[bytes]:
@@ -117,7 +117,7 @@ def honest_runs() -> list[bytes]:
             r.train(0)
             r.train(1)
         inputs.append(bytes(r.data))
-        engine = r.lose(1)
+        engine = r.disconnect(1)
         r.tick(4)
         r.train(0)
         r.join(1, engine)
@@ -127,14 +127,14 @@ def honest_runs() -> list[bytes]:
         inputs.append(bytes(r.data))
         r.target.stop()
         r._frame(STOP, 0)
-        r.settle()
+        r.deliver_all()
         for peer in (0, 1, 2):
             r.train(peer)
-        inputs += [bytes(r.data), bytes(r.heard)]
+        inputs += [bytes(r.data), bytes(r.worker_data)]
         # The same workers reconnect to a server that has lost its state.
         restarted = Recorder(config_index)
-        _write(r.heard, GONE, 0, b"")
-        restarted.heard = r.heard
+        _write(r.worker_data, DISCONNECT, 0, b"")
+        restarted.worker_data = r.worker_data
         for peer, engine in list(r.engines.items()):
             engine.on_disconnect()
             restarted.join(peer, engine)
@@ -142,7 +142,7 @@ def honest_runs() -> list[bytes]:
         restarted.tick(24)
         for peer in (0, 1, 2, 0, 1, 2):
             restarted.train(peer)
-        inputs += [bytes(restarted.data), bytes(restarted.heard)]
+        inputs += [bytes(restarted.data), bytes(restarted.worker_data)]
     return inputs + slow_run()
 
 
@@ -150,12 +150,12 @@ def slow_run() -> list[bytes]:
     """Return recordings of a run with default settings in which the recorded worker becomes a straggler."""
     r = Recorder(0)
     r.join(0)
-    r.join(LISTENER)
+    r.join(RECORDED_PEER)
     r.tick(4)
     r.tick(4)
     for _ in range(8):
         r.train(0)  # This completes the open round.
         r.train(0)  # The next round waits for the slow worker.
         r.tick(16)
-        r.train(LISTENER)
-    return [bytes(r.data), bytes(r.heard)]
+        r.train(RECORDED_PEER)
+    return [bytes(r.data), bytes(r.worker_data)]

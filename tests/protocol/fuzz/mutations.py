@@ -8,7 +8,7 @@ import random
 import struct
 from typing import Any
 
-from conversation import GONE, MESSAGE, PEERS, STOP, TICK, frames, is_of_worker
+from conversation import DISCONNECT, MESSAGE, PEERS, STOP, TICK, frames, targets_worker
 from google.protobuf.message import DecodeError
 
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -33,7 +33,7 @@ def fields_of(message: Any) -> list[tuple[Any, Any]]:
     return pairs
 
 
-def disturb(message: Any, rng: random.Random) -> None:
+def mutate_field(message: Any, rng: random.Random) -> None:
     """Set one field of a protobuf message to a value that has the right type but is otherwise arbitrary."""
     owner, field = rng.choice(fields_of(message) or [(message, rng.choice(message.DESCRIPTOR.fields))])
     if rng.random() < 0.2:  # Sometimes pick a field that may be unset.
@@ -79,18 +79,18 @@ def structured(data: bytes, rng: random.Random) -> bytes:
     operation, argument, payload = frame_list[index]
     draw = rng.random()
     if operation == MESSAGE and draw < 0.75:
-        message = pb.ServerMessage() if is_of_worker(data) else pb.WorkerMessage()
+        message = pb.ServerMessage() if targets_worker(data) else pb.WorkerMessage()
         with contextlib.suppress(DecodeError):
             message.ParseFromString(payload)
             for _ in range(rng.choice((1, 1, 1, 2, 4))):
-                disturb(message, rng)
+                mutate_field(message, rng)
             frame_list[index] = operation, argument, message.SerializeToString()
     elif draw < 0.8:
         del frame_list[index]
     elif draw < 0.9:
         frame_list.insert(rng.randrange(len(frame_list)), frame_list[index])
     else:
-        frame = rng.choice(((GONE, argument % PEERS, b""), (TICK, rng.randrange(51), b""), (STOP, 0, b"")))
+        frame = rng.choice(((DISCONNECT, argument % PEERS, b""), (TICK, rng.randrange(51), b""), (STOP, 0, b"")))
         frame_list.insert(index, (MESSAGE, rng.randrange(PEERS), payload) if rng.random() < 0.4 else frame)
     out = bytearray(data[:1])
     for operation, argument, payload in frame_list:

@@ -61,7 +61,7 @@ class Conversation(Cluster):
         self._last_delivery_s: dict[SimWorker, float] = {}
         self._next_heartbeat_s: dict[SimWorker, float] = {}
         self._digests: dict[int, int] = {}
-        super().__init__(0, RunConfig(**settings), dimension=COORDINATES, limits=ServerLimits(min_workers=workers))
+        super().__init__(0, RunConfig(**settings), num_parameters=COORDINATES, limits=ServerLimits(min_workers=workers))
 
     def worker(self, name: str) -> SimWorker:
         """Return the newest worker with this name, creating one if there is none."""
@@ -109,8 +109,8 @@ class Conversation(Cluster):
             self._record([worker.name], "server → {}", worker.stream.down[0])
         super().deliver_down(worker)
 
-    def note(self, server: ServerStateMachine, effect: fx.ServerEffect) -> None:
-        super().note(server, effect)
+    def on_server_effect(self, server: ServerStateMachine, effect: fx.ServerEffect) -> None:
+        super().on_server_effect(server, effect)
         match effect:
             case fx.LogLine(text):
                 self._record([], "server", text)

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_cli.tls.clock_check import detect_wrong_clock, require_plausible_clock
 from loscar_core.errors import ConfigError
 
 
 def test_identity_is_valid_from_1970_to_2200(tmp_path: Path) -> None:
-    create_identity(tmp_path / "identity.pem")
+    create_self_signed_certificate(tmp_path / "identity.pem")
     certificate = x509.load_pem_x509_certificate((tmp_path / "identity.pem").read_bytes())
     assert certificate.not_valid_before_utc.timestamp() == 0
     assert certificate.not_valid_after_utc.year == 2200

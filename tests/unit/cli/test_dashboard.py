@@ -25,9 +25,9 @@ from processes import DEADLINE_S, Processes, wait_until
 
 from loscar_cli.monitor.dashboard import http as pages
 from loscar_cli.monitor.dashboard.app import Dashboard, open_dashboard
-from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.monitor.dashboard.http import MAX_CONNECTIONS
-from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_cli.tls.join_urls import format_connection_help
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_proto.rpc.address import parse_address
@@ -171,7 +171,7 @@ def test_dashboard_url_does_not_use_wildcard_address(host: str) -> None:
 
 
 def test_connection_help_lists_options_without_secrets(tmp_path: Path) -> None:
-    create_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
+    create_self_signed_certificate(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     issuer.set_addresses("a:1", "a:1")
     options, remark = format_connection_help(
@@ -206,7 +206,7 @@ def test_state_requires_run_token() -> None:
 
 
 def test_join_url_grants_access_until_revoked(tmp_path: Path) -> None:
-    create_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
+    create_self_signed_certificate(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     issuer.set_addresses("a:1", "a:1")
     context = ssl.create_default_context(cafile=str(issuer.identity_path))
@@ -302,7 +302,7 @@ def test_handler_error_returns_503(
     idle_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with monkeypatch.context() as broken:
-        broken.setattr(History, "since", lambda *_: 1 / 0)
+        broken.setattr(StatusHistory, "since", lambda *_: 1 / 0)
         assert get(idle_url, "/state.json").status == 503
     assert [r.getMessage() for r in caplog.records] == [
         "the dashboard request failed: ZeroDivisionError('division by zero')"

@@ -24,7 +24,7 @@ def test_evaluator_waits_only_once_for_worker_without_snapshots(
     def write_and_evaluate(round_: int, *workers: int) -> list[int] | None:
         for i in workers:
             writers[i].write(EvalSnapshot(round_, float(round_), round_ + i, np.full(size, i, np.float32)))
-        evaluation = live.next()
+        evaluation = live.next_average_model()
         return None if evaluation is None else list(evaluation.steps)
 
     monkeypatch.setattr(evaluator, "SNAPSHOT_TIMEOUT_S", 1e9)

@@ -40,7 +40,7 @@ def test_fetch_downloads_model_from_running_server(processes: Processes, tmp_pat
     """The download requires the token and returns the model of the last committed round."""
     flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", "--token", "t", "--linger", "1h"]
     server = processes.server(*flags)
-    train(processes, server, "--token", "t").says("joined run")
+    train(processes, server, "--token", "t").wait_for_output("joined run")
     rejected = fetch(processes, "--server", server.address, "--output", str(tmp_path / "no"))
     assert rejected.wait() == 11, rejected.err
     assert not (tmp_path / "no").exists()
@@ -123,7 +123,7 @@ def test_unwritable_output_is_named_in_error(processes: Processes, tmp_path: Pat
     """Where possible, the problem is detected before the server is contacted."""
     server = processes.server("--start-delay", "0s", "--local-steps", "2")
     worker = train(processes, server)
-    worker.says("joined run")
+    worker.wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round is committed")
     process = processes.loscar("fetch", "--server", server.address, "--output", out, cwd=tmp_path)
     assert process.wait() in (3, 21), process.err
@@ -136,7 +136,7 @@ def test_full_disk_leaves_no_partial_file(processes: Processes, tmp_path: Path) 
     if not full.exists():
         pytest.skip("no /dev/full on this machine")
     server = processes.server("--start-delay", "0s", "--local-steps", "2")
-    train(processes, server).says("joined run")
+    train(processes, server).wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round is committed")
     os.symlink(full, tmp_path / "model.safetensors.part")
     process = fetch(processes, "--server", server.address, "--output", str(tmp_path / "model.safetensors"))
@@ -157,6 +157,6 @@ def test_server_exit_waits_for_model_download(processes: Processes) -> None:
             first = next(call)
             session.stop_run()
             session.finish()
-        server.says("waiting for model downloads to finish")
+        server.wait_for_output("waiting for model downloads to finish")
         assert sum(len(chunk.values) for chunk in (first, *call)) == model.weight.nbytes
     assert server.wait() == 0

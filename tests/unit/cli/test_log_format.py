@@ -56,7 +56,7 @@ def test_every_log_line_names_run_and_worker(processes: Processes) -> None:
     )
     flags = ["--server", server.address, "--task", "tiny_task:Tiny", "--name", "w0", "--step-time", "2ms"]
     worker = processes.loscar("worker", *flags, "--log-format", "json", cwd=HARNESS)
-    worker.says("joined run")
+    worker.wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round >= 2, "rounds are committed")
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 0
@@ -82,7 +82,7 @@ def test_container_log_is_all_json_and_contains_no_join_url(processes: Processes
     """A container's log also collects standard output, so the join URL must be requested with `loscar invite`."""
     flags = ["--listen", "0.0.0.0:0", "--checkpoint-dir", str(tmp_path), "--run-name", "quiet"]
     server = processes.loscar("server", *flags, LOSCAR_LOG_FORMAT="")
-    server.says("To get the join URL for other machines")
+    server.wait_for_output("To get the join URL for other machines")
     server.signal(signal.SIGTERM)
     server.wait()
     assert server.out == ""

@@ -65,9 +65,9 @@ def test_options_round_trip_through_config_file(cls: type, tmp_path: Path) -> No
     file = tmp_path / "options.toml"
     file.write_text(tomli_w.dumps(options.to_settings(changed)), encoding="utf-8")
     args = build_parser(command).parse_args(expand_config_file([command, "--config", str(file)]))
-    read = options.read_fields(cls, args)
+    read = options.read_dataclass_options(cls, args)
     assert read == {field.name: getattr(changed, field.name) for _, field, _ in iter_options(cls)}
-    assert options.read_fields(cls, build_parser(command).parse_args([command])) == {
+    assert options.read_dataclass_options(cls, build_parser(command).parse_args([command])) == {
         field.name: getattr(cls(), field.name) for _, field, _ in iter_options(cls)
     }, "the parsed defaults must equal the dataclass defaults"
 

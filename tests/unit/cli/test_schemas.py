@@ -18,7 +18,7 @@ from paths import HARNESS, ROOT
 from processes import Processes, descendants, wait_until
 
 from loscar_cli.main import main
-from loscar_cli.options import Default
+from loscar_cli.options import DefaultOptionValue
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import MalformedMessageError
 from loscar_proto.convert.status_json import build_json_schema, from_json
@@ -223,4 +223,4 @@ def test_documented_example_reads_metrics_file(
 def test_non_finite_numbers_are_written_as_null() -> None:
     value = {"a": float("nan"), "b": [float("inf"), 1.5], "c": ({"d": -float("inf")}, 2)}
     assert json.loads(dumps(value)) == {"a": None, "b": [None, 1.5], "c": [{"d": None}, 2]}
-    assert json.loads(dumps({"task": Default("digits")})) == {"task": "digits"}
+    assert json.loads(dumps({"task": DefaultOptionValue("digits")})) == {"task": "digits"}

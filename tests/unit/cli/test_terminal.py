@@ -16,12 +16,12 @@ from rich.console import Console
 
 from loscar_cli import stdio  # noqa: F401  # registers "ascii_fallback"
 from loscar_cli.monitor.dashboard.history import (
+    MAX_CURVE_POINTS,
     MAX_EVENTS,
     MAX_MEMBERS,
-    MAX_POINTS,
-    MAX_TRACES,
+    MAX_TRACKED_WORKERS,
     TIMELINE_SAMPLES,
-    History,
+    StatusHistory,
 )
 from loscar_cli.monitor.progress_table import status_table
 from loscar_cli.monitor.status_printer import _print_details
@@ -52,7 +52,7 @@ def status_at(
     )  # fmt: skip
 
 
-def render(history: History, width: int = 160, height: int | None = None, *, verbose: bool = True) -> str:
+def render(history: StatusHistory, width: int = 160, height: int | None = None, *, verbose: bool = True) -> str:
     """Return the terminal view of `history` as plain text."""
     console = Console(width=width, force_terminal=False, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
     with console.file:
@@ -64,7 +64,7 @@ def render(history: History, width: int = 160, height: int | None = None, *, ver
 
 
 def test_segments_hold_idle_fraction_between_two_reports() -> None:
-    history = History()
+    history = StatusHistory()
     for second, run_s, idle_s, merged in ((0, 0, 0, 0), (1, 1, 0.5, 2), (2, 1, 0.5, 2), (3, 3, 1, 5)):
         history.add(
             status_at(second, replace(MEMBER, elapsed_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second
@@ -77,7 +77,7 @@ def test_segments_hold_idle_fraction_between_two_reports() -> None:
 
 
 def test_silent_worker_is_marked_silent() -> None:
-    history = History()
+    history = StatusHistory()
     history.add(status_at(0, MEMBER), 0.0)
     history.add(status_at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)
     state = history.since(0)
@@ -90,9 +90,9 @@ def test_every_departure_reason_has_description() -> None:
 
 
 def test_history_is_bounded_under_churn() -> None:
-    history = History(clock=lambda: 0.0)
+    history = StatusHistory(clock=lambda: 0.0)
     departures: list[DepartureStatus] = []
-    for second in range(3 * MAX_POINTS):
+    for second in range(3 * MAX_CURVE_POINTS):
         passer_by = replace(MEMBER, stream=second + 2, name=f"passer-by {second}", slot=1)
         steady = replace(MEMBER, elapsed_s=second + 1.0, idle_s=0.5, loss=1.0)
         history.add(
@@ -101,25 +101,25 @@ def test_history_is_bounded_under_churn() -> None:
         )
         departures.append(DepartureStatus(name=passer_by.name, slot=1, reason="left"))
     state = history.since(0)
-    assert len(state["traces"]) == MAX_TRACES
+    assert len(state["traces"]) == MAX_TRACKED_WORKERS
     assert f"passer-by {second}" in state["traces"]
     assert len(state["events"]) == MAX_EVENTS
-    assert MAX_POINTS / 2 <= len(state["traffic"]) <= MAX_POINTS
+    assert MAX_CURVE_POINTS / 2 <= len(state["traffic"]) <= MAX_CURVE_POINTS
     trace = state["traces"]["w0"]
-    assert MAX_POINTS / 2 <= len(trace["losses"]) <= MAX_POINTS
+    assert MAX_CURVE_POINTS / 2 <= len(trace["losses"]) <= MAX_CURVE_POINTS
     assert len({b[1] - a[1] for a, b in zip(trace["losses"], trace["losses"][1:], strict=False)}) == 1, "even spacing"
     assert len(trace["segments"]) == len(trace["marks"]) == TIMELINE_SAMPLES
 
 
 def test_last_loss_is_kept_after_workers_leave() -> None:
-    history = History()
+    history = StatusHistory()
     history.add(status_at(1, replace(MEMBER, loss=0.25)), 1.0)
     history.add(replace(status_at(2), phase="finished"), 2.0)
     assert history.since(0)["summary"]["loss"] == "0.25"
 
 
 def test_all_departures_between_two_polls_are_reported() -> None:
-    history = History()
+    history = StatusHistory()
     departures = tuple(DepartureStatus(name=f"w{i}", reason="lease-expired") for i in range(5))
     for second, listed in enumerate(((), departures, departures)):
         history.add(status_at(second, departures=listed), float(second))
@@ -127,7 +127,7 @@ def test_all_departures_between_two_polls_are_reported() -> None:
 
 
 def test_members_above_limit_are_counted_as_hidden() -> None:
-    history = History()
+    history = StatusHistory()
     history.add(status_at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MAX_MEMBERS + 2))), 0.0)
     state = history.since(0)
     assert state["summary"]["workers"] == f"{MAX_MEMBERS + 2} active"
@@ -150,9 +150,9 @@ def test_status_lists_each_absent_worker_once(capsys: pytest.CaptureFixture[str]
 
 
 @pytest.fixture
-def history() -> History:
+def history() -> StatusHistory:
     """Ten seconds of history with two workers, one of which leaves."""
-    history = History(clock=lambda: 0.0)
+    history = StatusHistory(clock=lambda: 0.0)
     for second in range(10):
         w0 = replace(
             MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, elapsed_s=second + 1.0,
@@ -166,14 +166,14 @@ def history() -> History:
     return history
 
 
-def test_ascii_fallback_covers_all_characters(history: History) -> None:
+def test_ascii_fallback_covers_all_characters(history: StatusHistory) -> None:
     plain = render(history, 80).encode("ascii", "ascii_fallback").decode().partition("\nw0 ")[2]
     assert "?" not in plain
     assert max(map(len, plain.splitlines())) <= 80
     assert "1...8 computing, - waiting;" in plain
 
 
-def test_default_view_shows_summary_without_protocol_details(history: History) -> None:
+def test_default_view_shows_summary_without_protocol_details(history: StatusHistory) -> None:
     fast = replace(MEMBER, device="A100-SXM4-80GB", steps=12_000, steps_per_second=30.0, work_fraction=0.75, loss=0.5)
     slow = replace(MEMBER, name="w2", stream=3, steps=4000, steps_per_second=10.0, work_fraction=0.25, loss=1.5)
     history.add(status_at(10, fast, slow), 110.0)
@@ -198,12 +198,12 @@ def test_total_step_rate_excludes_silent_and_draining_workers() -> None:
     assert format_summary(status)["total steps/s"] == "12,000"
 
 
-def test_lost_progress_is_shown_by_default(history: History) -> None:
+def test_lost_progress_is_shown_by_default(history: StatusHistory) -> None:
     history.add(replace(status_at(10), phase="finished", lost_progress={"w0": "it left"}), 110.0)
     assert "the final model lacks the last progress of worker w0: it left" in render(history, verbose=False)
 
 
-def test_verbose_view_shows_every_dashboard_section(history: History) -> None:
+def test_verbose_view_shows_every_dashboard_section(history: StatusHistory) -> None:
     text = re.sub(r"\s+", " ", render(history))
     assert "run mine phase running workers 1 active progress 45.0% time left 11 s run time 9 s loss 0.2" in text
     assert "traffic 3.0 MB/s round 9 term 1" in text
@@ -220,7 +220,7 @@ def test_verbose_view_shows_every_dashboard_section(history: History) -> None:
     assert "9 s ago: w0 joined" in text
 
 
-def test_timeline_has_one_character_per_second(history: History) -> None:
+def test_timeline_has_one_character_per_second(history: StatusHistory) -> None:
     lines = render(history).splitlines()
     [upper] = [i for i, line in enumerate(lines) if re.match(r"w0 +▆{9} computing", line)]
     assert ".+# .+# ." in lines[upper + 1], "the last nine samples cycle through the upload states"
@@ -229,7 +229,7 @@ def test_timeline_has_one_character_per_second(history: History) -> None:
 @pytest.mark.parametrize("verbose", [False, True])
 @pytest.mark.parametrize("workers", [1, 8, 40])
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
-def test_view_fits_terminal_size(history: History, workers: int, width: int, height: int, verbose: bool) -> None:
+def test_view_fits_terminal_size(history: StatusHistory, workers: int, width: int, height: int, verbose: bool) -> None:
     """Departures and traffic stay visible with any number of workers."""
     members = [replace(MEMBER, stream=10 + i, name=f"worker-{i}", slot=i) for i in range(workers)]
     departures = (DepartureStatus(name="[w1]", reason="stream-closed"), DepartureStatus(name="worker-0", reason="left"))
@@ -272,7 +272,7 @@ async def _stop(address: str) -> None:
 def test_watch_reports_server_that_stops_responding(processes: Processes) -> None:
     server = processes.server("--min-workers", "2")
     watcher = processes.loscar("status", "--server", server.address, "--watch")
-    watcher.says("the run is waiting")
+    watcher.wait_for_output("the run is waiting")
     server.popen.kill()
     assert watcher.wait() == 4
     error_lines = watcher.err.strip().splitlines()
@@ -297,7 +297,7 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
         terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")
         workers[1].signal(signal.SIGKILL)
         terminal.read_until(r"ago: w1 left: stream-closed, the connection broke")
-        plain.says("w1 left: stream-closed, the connection broke")
+        plain.wait_for_output("w1 left: stream-closed, the connection broke")
         wait_until(lambda: len(status_of(server.address).members) == 1, "the server has noticed the crash")
         asyncio.run(_stop(server.address))
         terminal.read_until(r"finished: enough")

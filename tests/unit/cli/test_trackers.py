@@ -16,7 +16,7 @@ from paths import HARNESS
 from processes import Processes
 
 from loscar_cli.main import main
-from loscar_cli.monitor.trackers import Trackers, status_scalars
+from loscar_cli.monitor.trackers import ExperimentTrackerGroup, status_scalars
 from loscar_core.server.status import MemberStatus, RunStatus
 
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
@@ -198,7 +198,7 @@ class RecordingTracker:
 
 def test_failing_tracker_is_dropped_and_others_continue(caplog: pytest.LogCaptureFixture) -> None:
     good, bad = RecordingTracker(), RecordingTracker(broken=True)
-    trackers = Trackers({"bad": bad, "good": good})
+    trackers = ExperimentTrackerGroup({"bad": bad, "good": good})
     with caplog.at_level(logging.WARNING, "loscar"):
         trackers.evaluation({"round": 3, "loss": None, "accuracy": 0.5})
         trackers.result({"loss": 1.0, "accuracy": 0.5})

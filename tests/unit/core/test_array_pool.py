@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from random_schedules import Chaos
+from random_schedules import RandomSchedule
 
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode_view
@@ -89,5 +89,5 @@ def test_worker_never_reads_released_or_uninitialized_arrays(
     NanFilledPool.allocated = NanFilledPool.reused = 0
     dense = (SelectionKind.ALL, SelectionKind.SWEEP)
     for seed in range(6):
-        Chaos(cut=0.004, crash=0.002, joiners=1, wire_dtype=wire_dtype, selections=dense).run(seed)
+        RandomSchedule(cut=0.004, crash=0.002, joiners=1, wire_dtype=wire_dtype, selections=dense).run(seed)
     assert NanFilledPool.reused > NanFilledPool.allocated // 4 > 50

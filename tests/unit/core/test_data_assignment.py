@@ -7,7 +7,7 @@ import random
 from collections import Counter
 
 import pytest
-from scripted_server import Desk, incarnation
+from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.data.sample_cursor import DataCursor
 from loscar_core.data.sample_dispatcher import DataDispatcher
@@ -222,7 +222,7 @@ def test_merge_and_subtract_ranges() -> None:
 # --- The server -------------------------------------------------------------------------------------------------
 
 
-def exchange_assignment(server: Desk, peer: int, report: DataAssignment) -> DataAssignment:
+def exchange_assignment(server: ScriptedServer, peer: int, report: DataAssignment) -> DataAssignment:
     server.send(peer, Heartbeat(1, 0, data=(report,)))
     reply = server.last(peer, HeartbeatReply)
     assert reply is not None
@@ -232,7 +232,7 @@ def exchange_assignment(server: Desk, peer: int, report: DataAssignment) -> Data
 def test_assignment_of_a_lost_worker_is_reassigned() -> None:
     """This happens immediately if the worker left, and after the worker timeout if its connection broke."""
     report = DataAssignment("data", 100, requested=10)
-    server = Desk(limits={"worker_timeout_s": LEASE_S}).start(1, 2, 3)
+    server = ScriptedServer(limits={"worker_timeout_s": LEASE_S}).start(1, 2, 3)
     assert [exchange_assignment(server, peer, report).assigned for peer in (1, 2)] == [((0, 10),), ((10, 20),)]
     server.send(1, Leave(LeaveReason.LEFT))
     assert exchange_assignment(server, 3, report).assigned == ((0, 10),)
@@ -250,7 +250,7 @@ def test_assignment_of_a_lost_worker_is_reassigned() -> None:
 
 
 def test_worker_that_reconnects_in_time_keeps_its_assignment() -> None:
-    server = Desk(limits={"worker_timeout_s": LEASE_S}).start(1, 2)
+    server = ScriptedServer(limits={"worker_timeout_s": LEASE_S}).start(1, 2)
     exchange_assignment(server, 1, DataAssignment("data", 100, requested=10))
     server.drop(1)
     server.hello(3, "w1", incarnation=incarnation("w1"))
@@ -272,7 +272,7 @@ def test_worker_that_reconnects_in_time_keeps_its_assignment() -> None:
     ],
 )
 def test_dataset_that_differs_from_the_runs_is_rejected(other: DataAssignment, text: str) -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     exchange_assignment(server, 1, DataAssignment("data", 100))
     server.send(2, Heartbeat(1, 0, data=(other,)))
     assert isinstance(server.error(2), ConfigError)

@@ -22,7 +22,7 @@ from processes import Processes
 from rich.console import Console
 
 from loscar_cli.main import main
-from loscar_cli.run_dir.reader import RunData
+from loscar_cli.run_dir.reader import RecordedRun
 from loscar_core.errors import ConfigError, InterruptedRunError, NonFiniteError
 from loscar_lab.compare import comparison as c
 from loscar_lab.compare.table import print_tables
@@ -459,7 +459,7 @@ def test_final_loss_ignores_spike_at_end() -> None:
     def run(*losses: float, final: float) -> tuple[float | None, float | None]:
         evaluations = [{"elapsed_s": float(i), "loss": x, "accuracy": None} for i, x in enumerate(losses, 1)]
         summary = {"wall_seconds": len(losses), "final": "dense", "loss": final, "accuracy": None}
-        return c.final_metrics(RunData(Path(), "", {}, summary, evaluations, [], {}))
+        return c.final_metrics(RecordedRun(Path(), "", {}, summary, evaluations, [], {}))
 
     assert run(*[9.0] * 35, *[1.0] * 4, 2.0, final=7.0) == (1.0, None)
     assert run(5.0, 1.0, 1.0, final=7.0) == (3.0, None), "short runs use the last 3 evaluations and the saved model"

@@ -20,7 +20,7 @@ import torch
 
 from loscar_cli.main import main
 from loscar_cli.run_dir.reader import load_run, load_runs
-from loscar_core.units import size
+from loscar_core.units import format_bytes
 from loscar_lab.report import html_report, plots
 from loscar_lab.report.timeline import training_spans
 
@@ -184,7 +184,10 @@ def test_worker_table_matches_run_directory(runs: Path, report: Report) -> None:
             assert (cells["staleness Q"], cells["largest Q"]) == (f"{median(stale):g}", str(max(stale)))
             assert cells["idle"] == f"{result['idle_fraction']:.1%}"
             assert cells["missed"] == str(last[name]["missed"])
-            assert (cells["up"], cells["down"]) == (size(result["bytes_up"]), size(result["bytes_down"]))
+            assert (cells["up"], cells["down"]) == (
+                format_bytes(result["bytes_up"]),
+                format_bytes(result["bytes_down"]),
+            )
             assert cells["end"] == "finished"
     overlapped, blocking = shown
     assert blocking["w0"]["staleness Q"] == "0"
@@ -208,7 +211,7 @@ def test_results_and_options_match_run_directories(runs: Path, report: Report) -
         assert run["seconds"] == summary["virtual_seconds"]
         assert cells["rounds"] == str(summary["rounds"])
         assert cells["run time"] == f"{summary['virtual_seconds']:.1f} s (virtual)"
-        assert cells["up"] == size(sum(summary["bytes_up"]))
+        assert cells["up"] == format_bytes(sum(summary["bytes_up"]))
         assert cells["end"] == summary["stopped"]
     assert page.table("run")[NAME]["to the target"] == "0.05 not reached"
     assert page.table("run")["blocking"]["to the target"] == "–"
@@ -264,7 +267,7 @@ def test_interrupted_run_can_be_reported(runs: Path, tmp_path: Path, capsys: pyt
     first, second = page.table("worker").values()
     assert (first["end"], second["end"]) == ("finished", "did not finish")
     assert second["rounds"] == "4"
-    assert second["up"] == size(json.loads(kept[-1])["bytes_up"])
+    assert second["up"] == format_bytes(json.loads(kept[-1])["bytes_up"])
 
 
 # --- errors -------------------------------------------------------------------------------------------------
@@ -434,4 +437,4 @@ def test_totals_include_work_before_worker_restart(tmp_path: Path) -> None:
     assert num_restarts > 0
     _, sent = plots.cumulative_payload(run)
     assert sent == sorted(sent)
-    assert sent[-1] == run.payload_at(21) == sum(w.bytes_up + w.bytes_down for w in run.workers())
+    assert sent[-1] == run.transferred_bytes_at(21) == sum(w.bytes_up + w.bytes_down for w in run.workers())

@@ -13,7 +13,7 @@ from cryptography import x509
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_cli.tls.join_urls import format_join_help
 from loscar_core.errors import AuthenticationError, ConfigError, JoinUrlError
 from loscar_proto.rpc.address import DEFAULT_SERVER, parse_server, parse_servers
@@ -131,7 +131,7 @@ def test_join_url_can_be_read_from_file(tmp_path: Path) -> None:
 @pytest.fixture
 def issuer(tmp_path: Path) -> JoinUrlIssuer:
     directory = tmp_path / "kept"
-    create_identity(directory / JoinUrlIssuer.IDENTITY_FILE)
+    create_self_signed_certificate(directory / JoinUrlIssuer.IDENTITY_FILE)
     assert directory.stat().st_mode & 0o077 == 0
     assert [file.stat().st_mode & 0o777 for file in directory.iterdir()] == [0o600]
     new_issuer = JoinUrlIssuer(directory)

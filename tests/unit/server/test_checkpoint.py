@@ -25,11 +25,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from cluster import RUN, Cluster
+from cluster import RUN_ID, Cluster
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from safetensors.numpy import save
-from scripted_server import Desk
-from slow_link import SLOW_S, Road
+from scripted_server import ScriptedServer
+from slow_link import SLOW_S, SlowLink
 from small_sizes import SMALL
 
 import loscar
@@ -62,7 +62,7 @@ SPARSE: dict[str, Any] = {
 VALUES = (0.1, 1 / 3, -2.7, 1e-3, 5.55, 0.7, -0.123, 9.1)
 
 
-def contribute(server: Desk, rounds: int) -> Desk:
+def contribute(server: ScriptedServer, rounds: int) -> ScriptedServer:
     for _ in range(rounds):
         for peer in (1, 2):
             server.contribute(peer, VALUES[server.round % len(VALUES)] * peer)
@@ -71,9 +71,9 @@ def contribute(server: Desk, rounds: int) -> Desk:
     return server
 
 
-def trained_server(rounds: int = 5, sizes: TransferSizes = TransferSizes()) -> Desk:
+def trained_server(rounds: int = 5, sizes: TransferSizes = TransferSizes()) -> ScriptedServer:
     """Return a server in the middle of a run whose aggregates are quantized."""
-    return contribute(Desk(dimension=40, statistics=3, config=SPARSE, sizes=sizes).start(1, 2), rounds)
+    return contribute(ScriptedServer(num_parameters=40, buffer_size=3, config=SPARSE, sizes=sizes).start(1, 2), rounds)
 
 
 def state_of(machine: ServerStateMachine) -> SavedState:
@@ -122,7 +122,7 @@ def test_state_round_trips_bit_for_bit(tmp_path: Path, two_states: list[SavedSta
 
 
 def test_state_without_buffers_and_residual_round_trips(tmp_path: Path) -> None:
-    server = Desk(dimension=9).start(1, 2)
+    server = ScriptedServer(num_parameters=9).start(1, 2)
     contribute(server, 1)
     saved = state_of(server.machine)
     assert saved.residual is None
@@ -229,9 +229,9 @@ def test_copy_of_large_model_uses_no_anonymous_memory(tmp_path: Path) -> None:
 
 def test_straggler_residual_is_copied_like_parameters() -> None:
     """The residual is as large as the model, so it uses `allocate_copy`. After the run it is not copied at all."""
-    scenario, allocated = Road(), []
-    scenario.until_aside()
-    scenario.go(5 * SLOW_S)
+    scenario, allocated = SlowLink(), []
+    scenario.run_until_straggler()
+    scenario.run_for(5 * SLOW_S)
 
     def allocate(size: int) -> np.ndarray:
         allocated.append(np.empty(size, np.float32))
@@ -248,7 +248,7 @@ def test_straggler_residual_is_copied_like_parameters() -> None:
 
     assert copied_into() == list(map(id, allocated))
     scenario.stop()
-    scenario.until_finished()
+    scenario.run_until_finished()
     assert copied_into() == [id(scenario.replica.vector), id(scenario.machine.residual)]
 
 
@@ -413,7 +413,7 @@ def test_kill_during_write_leaves_intact_checkpoint(
         checkpoints.write(two_states[0])
     for num_writes in (3, 4, 5, 6):
         writer = processes.python("-c", WRITER, str(directory))
-        wait_until(lambda w=writer, n=num_writes: len(w.out.split()) >= n, "checkpoints are written")
+        wait_until(lambda w=writer, n=num_writes: len(w.stopped.split()) >= n, "checkpoints are written")
         writer.signal(signal.SIGKILL)
         writer.wait()
         last_printed = int(writer.out.split()[-1])
@@ -431,13 +431,13 @@ def test_kill_during_write_leaves_intact_checkpoint(
 # --- resuming the server machine ----------------------------------------------------------------------------
 
 
-def resumed_server(saved: SavedState, **limits: Any) -> Desk:
-    server = Desk(dimension=40, statistics=3, config=SPARSE, limits=limits)
+def resumed_server(saved: SavedState, **limits: Any) -> ScriptedServer:
+    server = ScriptedServer(num_parameters=40, buffer_size=3, config=SPARSE, limits=limits)
     server.machine = ServerStateMachine(RunConfig(), server.machine.limits, b"x" * 16, server.now, saved)
     return server
 
 
-def join_with_state(server: Desk, peer: int, saved: SavedState, **changes: Any) -> None:
+def join_with_state(server: ScriptedServer, peer: int, saved: SavedState, **changes: Any) -> None:
     """Let a worker join whose replica is at the state `saved`."""
     replica = saved.replica
     server.hello(
@@ -589,13 +589,13 @@ def test_contributions_are_counted_once_after_resume(ahead: bool) -> None:
         assert any(w.engine.anchor.position.round < saved.replica.position.round for w in cluster.workers)
     kept = saved.replica.position.round
     cluster.kill_server()
-    machine = cluster.server = ServerStateMachine(config, limits, RUN, cluster.now, saved)
+    machine = cluster.server = ServerStateMachine(config, limits, RUN_ID, cluster.now, saved)
     cluster.connect_all()
     cluster.run()
     cluster.check_end()
-    assert cluster.book is not None
-    assert cluster.book.adoptions == 1
-    chain = cluster.book.hold(machine).node.chain()
+    assert cluster.oracle is not None
+    assert cluster.oracle.adoptions == 1
+    chain = cluster.oracle.track(machine).node.chain()
     took_over = max(n.position.round for n in chain if n.position.term == saved.term)
     assert took_over >= 7 if ahead else took_over == kept
 
@@ -621,8 +621,8 @@ def running_process(directory: Path, every_s: float) -> ServerProcess:
     return process
 
 
-def scripted_driver(process: ServerProcess) -> Desk:
-    server = Desk(dimension=40, statistics=3, config=SPARSE)
+def scripted_driver(process: ServerProcess) -> ScriptedServer:
+    server = ScriptedServer(num_parameters=40, buffer_size=3, config=SPARSE)
     server.machine = process.service.machine
     server.now = time.monotonic()
     return server
@@ -748,7 +748,7 @@ def test_final_state_of_large_model_is_saved_range_by_range(tmp_path: Path, monk
         while process.service.machine.phase is not ServerPhase.FINISHED:
             for peer in 1, 2:
                 for message in [
-                    server.contribution(part=p.index) for p in process.service.machine.current_round.buckets
+                    server.contribution(bucket=p.index) for p in process.service.machine.current_round.buckets
                 ]:  # type: ignore[union-attr]
                     process.service._apply_effects(process.service.machine.on_message(peer, message, server.now))
         await asyncio.wait_for(process.service.finished.wait(), DEADLINE_S)
@@ -852,7 +852,7 @@ def test_workers_waiting_for_start_join_replacement_server(
     first = processes.server(*flags)
     with ThreadPoolExecutor(2) as pool:
         waiting = pool.submit(InProcessWorker, first, "early")
-        first.says("early joined")
+        first.wait_for_output("early joined")
         first.signal(number)
         first.wait()
         second = processes.server(*flags, listen=first.address)
@@ -1010,7 +1010,7 @@ def test_failed_final_checkpoint_is_retried_until_exit(
     worker = InProcessWorker(server, "w", features=20_000)
     worker.train_until(lambda: worker.session.finished, "the run ends")
     worker.session.close()
-    server.says("the final model could not be saved: File too large; retrying until this server exits")
+    server.wait_for_output("the final model could not be saved: File too large; retrying until this server exits")
     if space_freed:
         resource.prlimit(server.pid, resource.RLIMIT_FSIZE, unlimited)
         wait_until(lambda: checkpoints_in(directory), "the final model is saved")

@@ -10,7 +10,7 @@ import grpc
 import numpy as np
 import pytest
 from processes import Processes, Server
-from raw_client import HandWorker, RawStream, engine_of
+from raw_client import ManualWorker, RawStream, make_engine
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 
 def test_commit_is_batched_with_aggregate(server: Server) -> None:
-    def run_rounds(worker: HandWorker) -> list[int]:
+    def run_rounds(worker: ManualWorker) -> list[int]:
         digests = []
         for value in range(1, 7):
             outcome = worker.round(float(value))
@@ -39,9 +39,9 @@ def test_commit_is_batched_with_aggregate(server: Server) -> None:
         RawStream(channel) as second,
         ThreadPoolExecutor(2) as threads,
     ):
-        workers = [HandWorker(first, engine_of("first", 64)), HandWorker(second, engine_of("second", 64))]
+        workers = [ManualWorker(first, make_engine("first", 64)), ManualWorker(second, make_engine("second", 64))]
         one, other = threads.map(run_rounds, workers)
         assert one == other
         assert len(set(one)) == 6
-        assert max(first.together) > 1
-        assert max(second.together) > 1
+        assert max(first.batch_sizes) > 1
+        assert max(second.batch_sizes) > 1

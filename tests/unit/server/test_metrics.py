@@ -16,7 +16,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import CollectorRegistry
 from scraping import Scrape, check_conventions
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.errors import MalformedMessageError, RejectedError
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerReport
@@ -27,18 +27,18 @@ from loscar_server.metrics import ERROR_LABELS, REASONS_BY_OUTCOME, ServerMetric
 from loscar_server.service import ParameterService
 
 
-class MeteredServer(Desk):
+class MeteredServer(ScriptedServer):
     """A scripted server with metrics. Each round has two buckets: parameters and buffers."""
 
     def __init__(self, **options: object) -> None:
-        super().__init__(statistics=2, **options)  # type: ignore[arg-type]
+        super().__init__(buffer_size=2, **options)  # type: ignore[arg-type]
         self.metrics = ServerMetrics()
         self.service = ParameterService(self.machine, None, lambda _: None)
         self.loop = asyncio.new_event_loop()
         self.metrics.set_service(self.service, self.loop)
 
-    def _carry(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
-        result = super()._carry(effects)
+    def _apply_effects(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
+        result = super()._apply_effects(effects)
         for effect in effects:
             if not isinstance(effect, (fx.SendToPeers, fx.CloseStream)):
                 self.metrics.record(effect)
@@ -82,8 +82,8 @@ def test_every_contribution_has_exactly_one_outcome() -> None:
         for peer in (1, 2, 3, 4):
             server.contribute(peer)
         server.drop(4)  # Its contribution was complete, so it counts.
-        server.send(5, server.contribution(part=0))  # Worker 5 sends only one bucket and is late.
-        server.send(6, server.contribution(part=0))
+        server.send(5, server.contribution(bucket=0))  # Worker 5 sends only one bucket and is late.
+        server.send(6, server.contribution(bucket=0))
         server.drop(6)
         server.send(7, server.contribution(values=np.full(8, np.nan, np.float32).tobytes()))
         server.send(8, Leave(LeaveReason.FAILED, "worker error"))
@@ -153,9 +153,9 @@ def test_contributions_are_partial_if_all_workers_leave_after_one_bucket() -> No
     with metered_server() as server:
         server.start(1, 2)
         for peer in (1, 2):
-            server.send(peer, server.contribution(part=0))
+            server.send(peer, server.contribution(bucket=0))
         server.drop(1)
-        server.send(2, server.contribution(part=1, checksum=0))
+        server.send(2, server.contribution(bucket=1, checksum=0))
         server.hello(3)
         server.drained(3)
         server.ready(3)
@@ -185,7 +185,7 @@ def test_outcomes_add_up_under_random_events(seed: int) -> None:
                 server.ready(peer)
                 peers.add(peer)
             elif action == "bucket":
-                server.send(peer, server.contribution(part=rng.randrange(len(current.buckets))))
+                server.send(peer, server.contribution(bucket=rng.randrange(len(current.buckets))))
             elif action == "all":
                 server.contribute(peer)
             elif action == "ready":
@@ -211,8 +211,8 @@ def test_overlap_steps_histogram_uses_reported_values() -> None:
     with metered_server() as server:
         server.start(1, 2)
         for peer, overlap in ((1, 0), (2, 7)):
-            server.send(peer, server.contribution(part=0, overlap_steps=overlap))
-            server.send(peer, server.contribution(part=1))
+            server.send(peer, server.contribution(bucket=0, overlap_steps=overlap))
+            server.send(peer, server.contribution(bucket=1))
         metrics = server.scrape()
         assert metrics.value("loscar_server_overlap_steps_count") == 2
         assert metrics.value("loscar_server_overlap_steps_sum") == 7

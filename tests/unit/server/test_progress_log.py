@@ -7,7 +7,7 @@ import logging
 from dataclasses import replace
 
 import pytest
-from slow_link import Road
+from slow_link import SlowLink
 
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_server import progress_log
@@ -33,7 +33,7 @@ def test_unknown_progress_and_loss_are_omitted() -> None:
 
 
 def test_tuning_decisions_are_logged_at_debug_level() -> None:
-    run = Road(local_steps=None)
-    run.go(20.0)
+    run = SlowLink(local_steps=None)
+    run.run_for(20.0)
     lines = [line for event in run.events if (line := format_effect(event)) is not None]
     assert {level for level, text in lines if text.startswith("auto-tuning: ")} == {logging.DEBUG}

@@ -14,7 +14,7 @@ import grpc
 import psutil
 import pytest
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
-from raw_client import PREFACE, HandWorker, Http2, RawStream, engine_of
+from raw_client import PREFACE, Http2, ManualWorker, RawStream, make_engine
 from short_timeouts import FETCHES
 
 from loscar_core.errors import RejectedError
@@ -49,7 +49,7 @@ FLAGS += ["--joins-per-second", "100000", "--streams-per-host", "6", "--wire-dty
 class LiveRun:
     """A server with short timeouts and a run with one well-behaved worker."""
 
-    def __init__(self, server: Server, channel: grpc.Channel, honest: HandWorker) -> None:
+    def __init__(self, server: Server, channel: grpc.Channel, honest: ManualWorker) -> None:
         self.server = server
         self.channel = channel
         self.honest = honest
@@ -73,7 +73,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveRun]:
             grpc.insecure_channel(server.address) as channel,
             RawStream(channel, deadline_s=4 * DEADLINE_S) as stream,
         ):
-            honest = HandWorker(stream, engine_of("honest", DIMENSION))
+            honest = ManualWorker(stream, make_engine("honest", DIMENSION))
             honest.keep_alive()
             honest.wait_open()
             yield LiveRun(server, channel, honest)
@@ -139,7 +139,7 @@ def test_a_connection_without_a_call_is_closed(run: LiveRun, data: bytes) -> Non
 
 def test_silent_member_loses_its_lease(run: LiveRun) -> None:
     with RawStream(run.channel) as stream:
-        stream.send(engine_of("silent", DIMENSION).make_hello())
+        stream.send(make_engine("silent", DIMENSION).make_hello())
         assert isinstance(stream.read(), Welcome)
         while not isinstance(message := stream.read(), Goodbye):
             pass
@@ -176,7 +176,7 @@ def test_server_does_not_buffer_unauthenticated_calls(processes: Processes) -> N
         connection.frame(4, 0, 0, b"\0\4" + bytes(4))  # A window size of 0 holds back the replies.
         for _ in range(6):
             connection.call("/grpc.health.v1.Health/Check", size)
-        server.says("127.0.0.1 has 4 health checks open already")
+        server.wait_for_output("127.0.0.1 has 4 health checks open already")
     with pytest.raises(grpc.RpcError):
         status_of(server.address)
     assert "Traceback" not in server.err
@@ -207,9 +207,9 @@ def test_unauthenticated_connections_do_not_exhaust_file_descriptors(processes: 
     token = [("authorization", "Bearer t")]
     with contextlib.ExitStack() as stack:
 
-        def try_join(name: str) -> HandWorker | None:
+        def try_join(name: str) -> ManualWorker | None:
             stream = stack.enter_context(RawStream(stack.enter_context(separate_channel(server)), token))
-            worker = HandWorker(stream, engine_of(name, 8))
+            worker = ManualWorker(stream, make_engine(name, 8))
             try:
                 worker.pump()
             except grpc.RpcError:
@@ -238,7 +238,7 @@ def test_unauthenticated_connections_do_not_exhaust_file_descriptors(processes: 
 
 def test_member_that_never_reads_is_rejected_despite_heartbeats(run: LiveRun) -> None:
     with separate_channel(run.server) as channel, RawStream(channel) as stream:
-        stream.send(engine_of("deaf", DIMENSION).make_hello())
+        stream.send(make_engine("deaf", DIMENSION).make_hello())
         assert isinstance(stream.read(), Welcome)
         before = resident_bytes(run.server)
         beat = encode_worker_message(Heartbeat(1, 0))
@@ -285,9 +285,9 @@ def test_stalled_model_download_is_rejected(run: LiveRun) -> None:
 
 def test_worker_name_cannot_inject_log_lines(run: LiveRun) -> None:
     with RawStream(run.channel) as stream:
-        stream.send(engine_of("x\n07:00:00 run finished\x1b[2J", DIMENSION).make_hello())
+        stream.send(make_engine("x\n07:00:00 run finished\x1b[2J", DIMENSION).make_hello())
         assert stream.status()[0] is grpc.StatusCode.INVALID_ARGUMENT
-    run.server.says(r"rejected 127.0.0.1 x\n07:00:00 run finished\x1b[2J: a worker's name must be")
+    run.server.wait_for_output(r"rejected 127.0.0.1 x\n07:00:00 run finished\x1b[2J: a worker's name must be")
 
 
 # --- capacity limits ----------------------------------------------------------------------------------------
@@ -308,10 +308,10 @@ def test_members_above_limit_are_rejected(run: LiveRun) -> None:
     with contextlib.ExitStack() as stack:
         for i in range(3):
             stream = stack.enter_context(RawStream(run.channel))
-            stream.send(engine_of(f"guest {i}", DIMENSION).make_hello())
+            stream.send(make_engine(f"guest {i}", DIMENSION).make_hello())
             assert isinstance(stream.read(), Welcome)
         stream = stack.enter_context(RawStream(run.channel))
-        stream.send(engine_of("too many", DIMENSION).make_hello())
+        stream.send(make_engine("too many", DIMENSION).make_hello())
         assert stream.status() == (grpc.StatusCode.RESOURCE_EXHAUSTED, "RejectedError: the server is full: 4 members")
     wait_until(lambda: run.members() == {"honest"}, "the guests have left")
     [entry] = [r for r in status_of(run.server.address).rejections if r.name == "too many"]
@@ -321,7 +321,7 @@ def test_members_above_limit_are_rejected(run: LiveRun) -> None:
 def test_model_above_size_limit_is_rejected(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--max-params", "1000")
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
-        stream.send(engine_of("large", 1001).make_hello())
+        stream.send(make_engine("large", 1001).make_hello())
         code, details = stream.status()
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert "1001 coordinates; this server accepts at most 1000" in details

@@ -7,9 +7,9 @@ from dataclasses import fields
 
 import pytest
 from rich.console import Console
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
-from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.monitor.progress_table import status_table
 from loscar_cli.monitor.trackers import status_scalars
 from loscar_core.errors import MalformedMessageError
@@ -19,7 +19,7 @@ from loscar_proto.convert.status_json import from_json, to_json
 
 
 def test_status_reflects_server_state_and_round_trips_through_json() -> None:
-    server = Desk(limits={"round_timeout_s": 100.0}, config={"max_steps": 40})
+    server = ScriptedServer(limits={"round_timeout_s": 100.0}, config={"max_steps": 40})
     server.start(1, 2, 3)
     report = WorkerReport(steps=10, loss=float("nan"), idle_s=1.0, elapsed_s=4.0, sent=3, included=2, device="RTX 4090")
     for _ in range(5):
@@ -40,7 +40,7 @@ def test_status_reflects_server_state_and_round_trips_through_json() -> None:
 
 
 def test_config_values_are_spelled_like_options() -> None:
-    server = Desk(config={"local_steps": None, "overlap_steps": 0})
+    server = ScriptedServer(config={"local_steps": None, "overlap_steps": 0})
     config = build_status(server.machine, server.now).config
     spelled = {name: config[name] for name in ("selection", "wire_dtype", "local_steps", "overlap_steps", "shard")}
     assert spelled | {"selection": ""} == {
@@ -64,7 +64,7 @@ def test_field_with_heading_appears_in_every_view() -> None:
     console = Console(width=400, record=True, file=io.StringIO())
     console.print(status_table(status, 400, verbose=True))
     text = console.export_text()
-    history = History()
+    history = StatusHistory()
     history.add(status, 0.0)
     page = history.since(0)
     for field in fields(MemberStatus):

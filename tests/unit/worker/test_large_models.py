@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
-from scripted_server import RUN, Desk
+from scripted_server import RUN_ID, ScriptedServer
 from torch import nn
 
 from loscar._torch.flat_model import FlatModel
@@ -59,7 +59,7 @@ class Pair:
     def __init__(self, dtype: torch.dtype) -> None:
         self.model = nn.ParameterList([torch.ones(SIZE, dtype=dtype)])
         view = FlatModel(self.model, sizes=SIZES)
-        self.driver = Desk(dimension=SIZE, config=RANGES | {"local_steps": None}, sizes=SIZES)
+        self.driver = ScriptedServer(num_parameters=SIZE, config=RANGES | {"local_steps": None}, sizes=SIZES)
         self.driver.layout, self.driver.vector = view.layout, np.linspace(1, 2, SIZE, dtype=np.float32)
         self.driver.start(1)
         state = view.layout, view.read_parameters(), view.read_buffers()
@@ -135,7 +135,7 @@ def test_aggregates_are_spilled_to_disk_during_a_long_step(
 
 def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
     def global_model(sizes: TransferSizes, models: float) -> bytes:
-        driver = Desk(dimension=SIZE, config=RANGES, sizes=sizes).start(*range(16))
+        driver = ScriptedServer(num_parameters=SIZE, config=RANGES, sizes=sizes).start(*range(16))
         assert driver.machine.current_round is not None
         buckets, rng = driver.machine.current_round.buckets, np.random.default_rng(0)
         with assert_peak_memory(models * 4 * SIZE):
@@ -144,7 +144,7 @@ def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
                     size = bucket.size // (1 + peer % 2)  # Values per message.
                     for offset in range(0, bucket.size, size):
                         values = encode(rng.standard_normal(size, np.float32), WireDtype.INT4)
-                        driver.send(peer, driver.contribution(part=bucket.index, offset=offset, values=values))
+                        driver.send(peer, driver.contribution(bucket=bucket.index, offset=offset, values=values))
         assert driver.machine.replica is not None
         assert driver.round == 1
         return driver.machine.replica.vector.tobytes()
@@ -155,7 +155,7 @@ def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
 
 
 def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> None:
-    driver = Desk(dimension=16 * SIZE, config=RANGES, limits={"min_workers": 1}).start(1)
+    driver = ScriptedServer(num_parameters=16 * SIZE, config=RANGES, limits={"min_workers": 1}).start(1)
     driver.contribute(1, 8.0)
     *_, state = driver.machine.iter_saved_state()
     assert state is not None
@@ -163,7 +163,9 @@ def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> No
     path = checkpoints.write(state)
     checkpoints.close()
     with assert_peak_memory(0.1 * driver.vector.nbytes):
-        driver.machine = ServerStateMachine(RunConfig(), driver.machine.limits, RUN, driver.now, read_checkpoint(path))
+        driver.machine = ServerStateMachine(
+            RunConfig(), driver.machine.limits, RUN_ID, driver.now, read_checkpoint(path)
+        )
     driver.hello(2)
     while driver.member(2).replication.transfer is not None:
         driver.drained(2)

@@ -10,7 +10,7 @@ import ssl
 import time
 from collections.abc import Iterator
 
-from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.tls.join_urls import advertised_addresses
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.address import format_address, is_loopback, make_listen_error, parse_address
@@ -19,7 +19,7 @@ from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")
 
-OPTION = "--dashboard"
+OPTION_FLAG = "--dashboard"
 SAMPLE_INTERVAL_S = 1.0
 
 
@@ -39,7 +39,7 @@ class Dashboard:
     """
 
     def __init__(self, listen: str, security: ServerSecurity) -> None:
-        host, port = parse_address(listen, OPTION)
+        host, port = parse_address(listen, OPTION_FLAG)
         missing = check_server_security(host, security)
         if missing is not None:
             log.warning("the dashboard on %s is served without %s: anyone who reaches it can read it", host, missing)
@@ -51,7 +51,7 @@ class Dashboard:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             self._socket = socket.create_server((host, port), family=family)
         except OSError as error:
-            raise make_listen_error(OPTION, host, port, error) from None
+            raise make_listen_error(OPTION_FLAG, host, port, error) from None
         address = advertised_addresses(format_address(host, self._socket.getsockname()[1]), None)
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
@@ -66,11 +66,11 @@ class Dashboard:
             connection_help: Result of `format_connection_help` to show on the page, or None to show nothing.
         """
         self._serving = loop.create_task(
-            self._serve(service, History(connection_help=connection_help)), name="dashboard"
+            self._serve(service, StatusHistory(connection_help=connection_help)), name="dashboard"
         )
         self._serving.add_done_callback(_log_failure)
 
-    async def _serve(self, service: ParameterService, history: History) -> None:
+    async def _serve(self, service: ParameterService, history: StatusHistory) -> None:
         from loscar_cli.monitor.dashboard.http import RequestHandlers, serve_app
 
         history.add(service.current_status(), time.monotonic())
@@ -103,7 +103,7 @@ def _make_tls_context(security: ServerSecurity) -> ssl.SSLContext | None:
             context.load_verify_locations(cafile=security.client_ca)
             context.verify_mode = ssl.CERT_REQUIRED
     except OSError as error:  # Includes ssl.SSLError.
-        raise ConfigError(f"{OPTION}: the TLS files cannot be used: {error.strerror or error}") from None
+        raise ConfigError(f"{OPTION_FLAG}: the TLS files cannot be used: {error.strerror or error}") from None
     return context
 
 

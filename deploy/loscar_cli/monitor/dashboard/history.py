@@ -31,15 +31,15 @@ from loscar_cli.monitor.status_text import (
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus
-from loscar_core.units import size, span
+from loscar_core.units import format_bytes, format_duration
 
 TIMELINE_SAMPLES = 180
 """Number of samples, one per second, that a worker's timeline covers."""
 MAX_MEMBERS = 128
 """Maximum number of members that are shown individually."""
-MAX_POINTS = 400
+MAX_CURVE_POINTS = 400
 MAX_EVENTS = 200
-MAX_TRACES = 2 * MAX_MEMBERS
+MAX_TRACKED_WORKERS = 2 * MAX_MEMBERS
 """Number of workers whose history is kept, including those that have left."""
 RATE_SAMPLES = 15
 """Number of statuses over which rates are averaged."""
@@ -50,7 +50,7 @@ Point = list[Any]
 
 
 class DownsampledSeries:
-    """A series of at most `MAX_POINTS` evenly spaced points. When it is full, every second point is dropped."""
+    """A series of at most `MAX_CURVE_POINTS` evenly spaced points. When it is full, every second point is dropped."""
 
     def __init__(self) -> None:
         self.points: list[Point] = []
@@ -60,7 +60,7 @@ class DownsampledSeries:
     def add(self, point: Point) -> None:
         if self._count % self._stride == 0:
             self.points.append(point)
-            if len(self.points) > MAX_POINTS:
+            if len(self.points) > MAX_CURVE_POINTS:
                 del self.points[1::2]
                 self._stride *= 2
         self._count += 1
@@ -94,7 +94,7 @@ class _Rates:
     bytes_out: float
 
 
-class History:
+class StatusHistory:
     """Accumulates a run's statuses into timelines, loss and traffic curves, and a list of events.
 
     Args:
@@ -138,7 +138,7 @@ class History:
         self._traffic.add([self.number, self._now_s, status.bytes_in, status.bytes_out, round(status.elapsed_s, 2)])
         self._recent.append((now, status.round, status.bytes_in, status.bytes_out))
         departed = [name for name, trace in self._traces.items() if trace.seen is None]
-        for name in departed[: max(0, len(self._traces) - MAX_TRACES)]:
+        for name in departed[: max(0, len(self._traces) - MAX_TRACKED_WORKERS)]:
             del self._traces[name]
 
     def _add_event(self, ago_s: float, kind: str, name: str, text: str, **extra: Any) -> None:
@@ -204,7 +204,7 @@ class History:
             "now_s": self._now_s,
             "window_s": TIMELINE_SAMPLES,
             "run": {"name": status.run_name, "phase": status.phase, "round": status.round, "done": status.progress},
-            "heartbeat": span(status.heartbeat_s),
+            "heartbeat": format_duration(status.heartbeat_s),
             "summary": self._format_summary(rates),
             "details": self._format_details(rates),
             "lost_progress": [
@@ -235,14 +235,14 @@ class History:
             if self._loss is not None:
                 summary["loss"] = format_field("loss", self._loss)
         elif rates is not None:
-            summary["traffic"] = f"{size(rates.bytes_in + rates.bytes_out)}/s"
+            summary["traffic"] = f"{format_bytes(rates.bytes_in + rates.bytes_out)}/s"
         return summary
 
     def _format_details(self, rates: _Rates | None) -> dict[str, str]:
         details = format_details(self._status)
         if rates is not None:
             details["rounds/s"] = f"{rates.rounds:.3g}"
-            details["server traffic"] = f"{size(rates.bytes_in)}/s in, {size(rates.bytes_out)}/s out"
+            details["server traffic"] = f"{format_bytes(rates.bytes_in)}/s in, {format_bytes(rates.bytes_out)}/s out"
         return details
 
     def _rates(self) -> _Rates | None:
@@ -254,7 +254,9 @@ class History:
 
     def _format_member(self, member: MemberStatus) -> dict[str, Any]:
         state = upload_state(member, self._status.heartbeat_s)
-        phrases = [f"silent for {span(member.last_seen_s)}" if state == "silent" else UPLOAD_STATE_LABELS[state]]
+        phrases = [
+            f"silent for {format_duration(member.last_seen_s)}" if state == "silent" else UPLOAD_STATE_LABELS[state]
+        ]
         segments = self._traces[member.name].segments
         if segments and state != "silent":
             waiting = segments[-1][3]

@@ -20,7 +20,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_core.errors import AuthenticationError
 from loscar_proto.rpc.address import is_loopback
 from loscar_proto.rpc.auth import check_token
@@ -35,11 +35,11 @@ HANDSHAKE_TIMEOUT_S = 5.0
 ACCEPT_INTERVAL_S = 0.005
 """Delay between accepting connections. A TLS handshake blocks the event loop for up to a millisecond."""
 
-PAUSE_FACTOR = 9.0
+REPLY_THROTTLE_FACTOR = 9.0
 """Pause after each reply, as a multiple of the time that the reply took. Replies use at most 10 % of the loop."""
-MIN_PAUSE_S = 0.001
+MIN_REPLY_INTERVAL_S = 0.001
 
-FILES = {"page.html": "text/html", "page.js": "text/javascript", "page.css": "text/css"}
+STATIC_FILES = {"page.html": "text/html", "page.js": "text/javascript", "page.css": "text/css"}
 HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
@@ -64,7 +64,7 @@ class RequestHandlers:
             attacks on a dashboard without a token.
     """
 
-    def __init__(self, history: History, token: str | JoinUrlIssuer | None, local_only: bool) -> None:
+    def __init__(self, history: StatusHistory, token: str | JoinUrlIssuer | None, local_only: bool) -> None:
         self._history = history
         self._token = token
         self._local_only = local_only
@@ -73,7 +73,7 @@ class RequestHandlers:
     def app(self) -> web.Application:
         app = web.Application(middlewares=[self._guard])
         app.router.add_get("/state.json", self._state)
-        for name, content_type in FILES.items():
+        for name, content_type in STATIC_FILES.items():
             handler = _static_file_handler(resources.files(__package__).joinpath(name).read_bytes(), content_type)
             app.router.add_get("/" if name == "page.html" else f"/{name}", handler)
         app.on_response_prepare.append(_add_headers)
@@ -94,7 +94,7 @@ class RequestHandlers:
                 log.warning("the dashboard request failed: %r", error)
                 return web.Response(text="the dashboard request failed\n", status=503)
             finally:  # Leave the event loop to the run before handling the next request.
-                await asyncio.sleep(max(MIN_PAUSE_S, PAUSE_FACTOR * (time.monotonic() - start_s)))
+                await asyncio.sleep(max(MIN_REPLY_INTERVAL_S, REPLY_THROTTLE_FACTOR * (time.monotonic() - start_s)))
 
     async def _state(self, request: web.Request) -> web.Response:
         authorization = request.headers.get("Authorization")

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.server.allreduce import RESTART_GRACE_S, RESULT_TTL_S, AllReducer, mean_of
@@ -22,7 +22,7 @@ class Run:
     """A running server whose workers have the streams 1 to `num_workers`."""
 
     def __init__(self, num_workers: int = 3, limit_bytes: int = 1000) -> None:
-        self.server = Desk(limits={"worker_timeout_s": 30.0}).start(*range(1, num_workers + 1))
+        self.server = ScriptedServer(limits={"worker_timeout_s": 30.0}).start(*range(1, num_workers + 1))
         self.reducer = AllReducer(self.server.machine, limit_bytes)
         self.now = 0.0
 

@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, field
 
 import pytest
-from cluster import cluster_of
+from cluster import make_cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -218,7 +218,7 @@ def test_tuner_keeps_explicitly_configured_settings() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_replicas_stay_equal_when_settings_change_between_rounds(seed: int) -> None:
     run, rng = (
-        cluster_of(3, seed=seed, schedule=seed, rounds=40, wire_dtype=None, local_steps=None),
+        make_cluster(3, seed=seed, schedule=seed, rounds=40, wire_dtype=None, local_steps=None),
         random.Random(seed),
     )
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from scripted_server import Desk, incarnation
+from scripted_server import ScriptedServer, incarnation
 from small_sizes import SMALL
 
 from loscar_core.protocol.messages import Commit, OpenRound
@@ -17,7 +17,7 @@ from loscar_core.server.membership.member import Member, MemberState
 
 
 def test_worker_is_suspended_after_a_missed_round_and_reactivated_when_ready() -> None:
-    server = Desk(limits={"round_timeout_s": 100.0}).start(1, 2, 3)
+    server = ScriptedServer(limits={"round_timeout_s": 100.0}).start(1, 2, 3)
     t0 = server.now
     server.contribute(1)
     server.contribute(2)
@@ -29,7 +29,7 @@ def test_worker_is_suspended_after_a_missed_round_and_reactivated_when_ready() -
     assert server.member(3).state is MemberState.SUSPENDED
     assert server.member(3).stats.rounds_missed == 1
     # The suspended worker still receives commits, but it is not a member of the round.
-    assert server.got(3, Commit) == server.got(1, Commit)
+    assert server.received(3, Commit) == server.received(1, Commit)
     assert server.machine.current_round is not None
     assert server.machine.current_round.members == 2
     server.contribute(1)
@@ -53,7 +53,7 @@ def test_worker_is_suspended_after_a_missed_round_and_reactivated_when_ready() -
 
 
 def test_round_does_not_wait_for_a_new_worker_before_it_contributes() -> None:
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     silent = (4, 5, 6, 7)
     for peer in silent:
         server.hello(peer)
@@ -75,7 +75,7 @@ def test_round_does_not_wait_for_a_new_worker_before_it_contributes() -> None:
 
 def test_silent_majority_delays_one_round_by_twice_the_round_timeout() -> None:
     """The silent workers report that they are ready and stay connected, but never contribute."""
-    server = Desk(limits={"round_timeout_s": 20.0}).start(*range(1, 8))
+    server = ScriptedServer(limits={"round_timeout_s": 20.0}).start(*range(1, 8))
     opened, honest, silent = server.now, (1, 2, 3), (4, 5, 6, 7)
     for peer in honest:
         server.contribute(peer)
@@ -91,7 +91,7 @@ def test_silent_majority_delays_one_round_by_twice_the_round_timeout() -> None:
 
 
 def test_round_of_silent_members_closes_when_another_worker_is_ready() -> None:
-    server = Desk(limits={"round_timeout_s": 20.0}).start(1, 2)
+    server = ScriptedServer(limits={"round_timeout_s": 20.0}).start(1, 2)
     server.tick(server.now + 100)
     assert server.round == 0  # The round stays open because no other worker is waiting.
     server.hello(3)
@@ -103,7 +103,7 @@ def test_round_of_silent_members_closes_when_another_worker_is_ready() -> None:
 
 
 def test_deadline_is_a_multiple_of_the_member_latency() -> None:
-    server = Desk(limits={"round_timeout_s": 1000.0, "deadline_latency_factor": 4.0}).start(1, 2)
+    server = ScriptedServer(limits={"round_timeout_s": 1000.0, "deadline_latency_factor": 4.0}).start(1, 2)
     for latency_s in 20.0, 30.0, 40.0:
         server.tick(server.now + 5)
         server.contribute(1)
@@ -126,12 +126,14 @@ def test_deadline_is_a_multiple_of_the_member_latency() -> None:
 @pytest.mark.parametrize("only_parameters_change", [True, False])
 def test_latency_is_measured_from_parameter_buckets_only(only_parameters_change: bool) -> None:
     """Constant buffers, such as masks, are sent as empty buckets. They may be the majority of a round's buckets."""
-    server = Desk(statistics=1 << 14, limits={"round_timeout_s": 1000.0, "deadline_latency_factor": 4.0}).start(1)
+    server = ScriptedServer(
+        buffer_size=1 << 14, limits={"round_timeout_s": 1000.0, "deadline_latency_factor": 4.0}
+    ).start(1)
     for _ in range(3):
         server.tick(server.now + 5)
         assert server.machine.current_round is not None
         for bucket in server.machine.current_round.buckets:
-            contribution = server.contribution(part=bucket.index)
+            contribution = server.contribution(bucket=bucket.index)
             server.send(
                 1, replace(contribution, values=b"") if bucket.is_buffer == only_parameters_change else contribution
             )
@@ -140,7 +142,7 @@ def test_latency_is_measured_from_parameter_buckets_only(only_parameters_change:
 
 
 def test_deadline_has_a_lower_bound() -> None:
-    server = Desk(limits={"round_timeout_s": 1000.0}).start(1, 2)
+    server = ScriptedServer(limits={"round_timeout_s": 1000.0}).start(1, 2)
     for _ in range(4):
         server.now += 0.1
         server.contribute(1)
@@ -149,7 +151,7 @@ def test_deadline_has_a_lower_bound() -> None:
 
 
 def test_worker_that_slows_down_is_included_again() -> None:
-    server = Desk(limits={"round_timeout_s": 1000.0}).start(1, 2)
+    server = ScriptedServer(limits={"round_timeout_s": 1000.0}).start(1, 2)
     for _ in range(6):
         server.now += 1
         server.contribute(1)
@@ -181,7 +183,7 @@ def test_worker_that_slows_down_is_included_again() -> None:
 
 def test_quorum_is_half_of_the_active_members() -> None:
     for members, needed in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
-        server = Desk(limits={"round_timeout_s": 10.0}).start(*range(1, members + 1))
+        server = ScriptedServer(limits={"round_timeout_s": 10.0}).start(*range(1, members + 1))
         server.tick(server.now + 11)  # All deadlines have passed.
         for peer in range(1, needed):
             server.contribute(peer)
@@ -192,7 +194,7 @@ def test_quorum_is_half_of_the_active_members() -> None:
 
 
 def test_absent_worker_counts_as_a_zero_update() -> None:
-    server = Desk(limits={"round_timeout_s": 10.0}).start(1, 2, 3, 4)
+    server = ScriptedServer(limits={"round_timeout_s": 10.0}).start(1, 2, 3, 4)
     server.contribute(1, 4.0)
     server.contribute(3, 8.0)
     server.tick(server.now + 10)
@@ -201,7 +203,7 @@ def test_absent_worker_counts_as_a_zero_update() -> None:
 
 
 def test_round_closes_without_disconnected_workers() -> None:
-    server = Desk().start(1, 2, 3)
+    server = ScriptedServer().start(1, 2, 3)
     server.contribute(1)
     server.contribute(2, 2.0)
     server.drop(2)  # Its contribution remains in the round.
@@ -213,7 +215,7 @@ def test_round_closes_without_disconnected_workers() -> None:
 
 
 def test_round_restarts_for_a_new_worker_after_all_members_left() -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     server.drop(1)
     server.drop(2)
     server.tick(server.now + 1000)
@@ -225,13 +227,13 @@ def test_round_restarts_for_a_new_worker_after_all_members_left() -> None:
     assert server.machine.current_round is not None
     assert list(server.machine.current_round.slots.values()) == [incarnation("w3")]
     # The server announces the round again, so that the worker resends the ignored contribution.
-    assert len(server.got(3, OpenRound)) == 2
+    assert len(server.received(3, OpenRound)) == 2
     server.contribute(3)
     assert server.round == 1
 
 
 def test_round_restart_ignores_the_rest_of_a_partially_sent_bucket() -> None:
-    server = Desk(sizes=SMALL).start(1)
+    server = ScriptedServer(sizes=SMALL).start(1)
     server.drop(1)
     server.hello(2)
     contribution = server.contribution()
@@ -244,8 +246,8 @@ def test_round_restart_ignores_the_rest_of_a_partially_sent_bucket() -> None:
 
 
 def test_abandoned_partial_round_is_committed_when_a_new_worker_is_ready() -> None:
-    server = Desk(statistics=2, sizes=SMALL).start(1)
-    server.send(1, server.contribution(3.0, part=0))
+    server = ScriptedServer(buffer_size=2, sizes=SMALL).start(1)
+    server.send(1, server.contribution(3.0, bucket=0))
     server.drop(1)
     server.tick(server.now + 1000)
     assert server.round == 0
@@ -262,7 +264,7 @@ def test_abandoned_partial_round_is_committed_when_a_new_worker_is_ready() -> No
 
 
 def test_worker_that_reconnects_during_a_round_is_included() -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     server.contribute(1)
     server.hello(3, "w1", term=1, position=Position(1, 0))  # the same incarnation on a new stream
     assert 1 in server.closed
@@ -277,7 +279,7 @@ def test_worker_that_reconnects_during_a_round_is_included() -> None:
 
 def test_round_waits_for_a_reconnected_worker_until_its_own_deadline() -> None:
     """The deadline of the reconnected worker is earlier than the deadline that the server was waiting for."""
-    server = Desk(limits={"round_timeout_s": 100.0}).start(1, 2, 3, 4)
+    server = ScriptedServer(limits={"round_timeout_s": 100.0}).start(1, 2, 3, 4)
     for _ in range(3):
         # Workers 1 to 3 have a latency of 20 s, and worker 4 has a latency of 60 s.
         opened = server.now
@@ -311,7 +313,7 @@ def test_deadline_checks_grow_linearly_with_the_number_of_members(
 ) -> None:
     """The server must not recompute the deadline of every member for each contribution."""
     count, rounds = 60, 8
-    server = Desk(limits={"min_workers": count})
+    server = ScriptedServer(limits={"min_workers": count})
     peers = range(1, count + 1)
     server.start(*peers)
     num_calls = 0

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster import cluster_of
-from scripted_server import Desk, incarnation
+from cluster import make_cluster
+from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
 from loscar_core.protocol.messages import (
@@ -27,7 +27,7 @@ from loscar_core.server import effects as fx
 
 
 def test_a_worker_gets_the_smallest_free_slot() -> None:
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1)
     server.hello(2, slot=5)
     server.hello(3)
@@ -41,7 +41,7 @@ def test_a_worker_gets_the_smallest_free_slot() -> None:
 
 
 def test_slot_stays_reserved_for_its_name_until_the_ttl_expires() -> None:
-    server = Desk(limits={"slot_ttl_s": 100.0})
+    server = ScriptedServer(limits={"slot_ttl_s": 100.0})
     server.hello(1)
     server.hello(2)
     server.drop(1)
@@ -59,7 +59,7 @@ def test_slot_stays_reserved_for_its_name_until_the_ttl_expires() -> None:
 
 
 def test_returning_worker_gets_another_slot_if_its_slot_is_taken() -> None:
-    server = Desk()
+    server = ScriptedServer()
     server.hello(1)
     server.hello(2, slot=0, term=3)
     assert server.member(2).slot == 1
@@ -68,7 +68,7 @@ def test_returning_worker_gets_another_slot_if_its_slot_is_taken() -> None:
 
 
 def test_new_incarnation_supersedes_the_old_one() -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     server.contribute(1, 7.0)
     server.hello(3, "w1", incarnation=incarnation("new"))
     assert isinstance(server.error(1), SupersededError)
@@ -100,7 +100,7 @@ def credentials(name: str, process: int = 1) -> dict[str, bytes]:
 
 
 def test_name_of_a_live_worker_is_protected_by_its_secret() -> None:
-    server = Desk(limits={"worker_timeout_s": 15.0})
+    server = ScriptedServer(limits={"worker_timeout_s": 15.0})
     for peer in (1, 2, 3):
         server.hello(peer, **credentials(f"w{peer}"))
     # Another process cannot take the name, either with its own incarnation or with the owner's public one.
@@ -134,7 +134,7 @@ def test_name_of_a_live_worker_is_protected_by_its_secret() -> None:
 
 
 def test_returning_worker_is_renamed_if_its_name_is_taken() -> None:
-    server = Desk().start(1, 2)
+    server = ScriptedServer().start(1, 2)
     server.hello(3, **credentials("w3"))
     server.drop(3)
     server.hello(4, "w3", **credentials("stranger"))
@@ -148,22 +148,22 @@ def test_returning_worker_is_renamed_if_its_name_is_taken() -> None:
 
 
 def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> None:
-    run = cluster_of(2, density=1.0, local_steps=3)
+    run = make_cluster(2, density=1.0, local_steps=3)
     run.drain()
     old, other = run.workers
     old.step()
-    old.gather()
-    run.hand_over(old)
+    old.take_snapshot()
+    run.run_io_callbacks(old)
     run.drain(old)
     new = run.crash(old)
     run.connect(new)
     run.drain()
     assert new.engine.slot == 0
     new.step()
-    new.gather()
-    run.hand_over(new)
-    other.gather()
-    run.hand_over(other)
+    new.take_snapshot()
+    run.run_io_callbacks(new)
+    other.take_snapshot()
+    run.run_io_callbacks(other)
     run.drain()
     assert run.machine.replica is not None
     assert run.machine.replica.inclusion.entry_for(old.engine.incarnation).round == 1
@@ -172,14 +172,14 @@ def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> Non
 
 
 def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
-    run = cluster_of(2, density=1.0, local_steps=3)
+    run = make_cluster(2, density=1.0, local_steps=3)
     run.machine.limits = replace(run.limits, slot_ttl_s=0.0)
     run.machine.members._limits = run.machine.limits
     run.drain()
     mover, other = run.workers
     mover.step()
-    mover.gather()
-    run.hand_over(mover)
+    mover.take_snapshot()
+    run.run_io_callbacks(mover)
     run.drain(mover)
     run.cut(mover)
     run.tick(1.0)
@@ -189,8 +189,8 @@ def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
     run.connect(mover)
     run.drain()
     assert (taker.engine.slot, mover.engine.slot) == (0, 2)
-    other.gather()
-    run.hand_over(other)
+    other.take_snapshot()
+    run.run_io_callbacks(other)
     run.drain()
     assert mover.engine.contribution_log.included == 1
     run.check()
@@ -199,7 +199,7 @@ def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
 
 
 def test_lease_expires_after_silence_and_is_renewed_by_any_message() -> None:
-    server = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2)
+    server = ScriptedServer(limits={"worker_timeout_s": 15.0}).start(1, 2)
     t0 = server.now
     for member in 1, 2:
         server.send(member, Heartbeat(7, 0))
@@ -218,7 +218,7 @@ def test_lease_expires_after_silence_and_is_renewed_by_any_message() -> None:
 
 
 def test_every_departure_has_a_reason() -> None:
-    server = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
+    server = ScriptedServer(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
     server.drop(1)
     server.send(2, Leave(LeaveReason.DIVERGED, "bad memory"))
     server.send(3, Contribution(9, 1, 0, 0, b"", 0))
@@ -230,7 +230,7 @@ def test_every_departure_has_a_reason() -> None:
 
 
 def test_full_server_rejects_new_workers() -> None:
-    server = Desk(limits={"max_workers": 2})
+    server = ScriptedServer(limits={"max_workers": 2})
     server.hello(1)
     server.hello(2)
     server.hello(3)

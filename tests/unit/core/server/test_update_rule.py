@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import Aggregation
@@ -19,11 +19,11 @@ ORTHOGONAL_SCALE = 2 ** (EXTRAPOLATION_EXPONENT / 2)
 
 def aggregate(*sent: np.ndarray, final: bool = False, **config: Any) -> np.ndarray:
     """Return the change of the global model after one round with the updates `sent` on a new server."""
-    server = Desk(dimension=2, config=config).start(*range(len(sent)))
+    server = ScriptedServer(num_parameters=2, config=config).start(*range(len(sent)))
     return run_round(server, *sent, final=final)
 
 
-def run_round(server: Desk, *sent: np.ndarray, final: bool = False) -> np.ndarray:
+def run_round(server: ScriptedServer, *sent: np.ndarray, final: bool = False) -> np.ndarray:
     if final:
         server.stop()
         for peer in range(len(sent)):  # Complete the open round, which is not yet the final round.
@@ -52,7 +52,7 @@ def test_opposing_updates_are_not_extrapolated() -> None:
 
 @pytest.mark.parametrize("workers", [9, 32, 128])
 def test_the_aggregate_of_many_unrelated_updates_is_no_longer_than_one_of_them(workers: int) -> None:
-    server = Desk(dimension=workers).start(*range(workers))
+    server = ScriptedServer(num_parameters=workers).start(*range(workers))
     assert np.linalg.norm(run_round(server, *np.eye(workers, dtype=np.float32))) == pytest.approx(1, rel=1e-3)
 
 

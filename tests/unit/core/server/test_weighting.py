@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripted_server import Desk
+from scripted_server import ScriptedServer
 
 from loscar_core.protocol.config import Aggregation
 from loscar_core.server import effects as fx
@@ -15,11 +15,11 @@ from loscar_core.server.status import build_status
 from loscar_core.worker.unsent_steps import UnsentSteps
 
 
-class Workers(Desk):
+class Workers(ScriptedServer):
     """A server with dense rounds, whose workers report step counts and send constant updates."""
 
     def __init__(self, count: int, **settings: Any) -> None:
-        super().__init__(dimension=64, **settings)
+        super().__init__(num_parameters=64, **settings)
         self.start(*range(count))
         self.total_steps = [0] * count
 
@@ -40,7 +40,7 @@ class Workers(Desk):
                 message = self.contribution(value, total_steps=self.total_steps[peer], update_steps=steps)
                 self.send(peer, message if value else replace(message, values=b""))
                 if buffers:
-                    self.send(peer, self.contribution(buffers[peer], part=1))
+                    self.send(peer, self.contribution(buffers[peer], bucket=1))
         if self.round == previous_round:
             self.tick(self.now + self.machine.limits.round_timeout_s)
         assert self.round == previous_round + 1
@@ -83,7 +83,7 @@ def test_late_progress_is_not_applied_on_top_of_the_progress_of_the_others(misse
 
 
 def test_the_final_round_and_the_buffers_are_weighted_by_work() -> None:
-    workers = Workers(2, statistics=4)
+    workers = Workers(2, buffer_size=4)
     workers.stop()
     workers.play((90, 9.0), (10, 1.0), buffers=(5.0, 5.0))
     assert workers.play((90, 9.0), (10, 1.0), buffers=(10.0, 20.0)) == pytest.approx(9, rel=0.02)
@@ -123,7 +123,7 @@ def test_status_and_log_show_work_fractions_and_a_quarantined_worker() -> None:
 def test_the_result_does_not_depend_on_the_order_of_arrival() -> None:
     results = set()
     for order in ((0, 1, 2), (2, 0, 1), (1, 2, 0)):
-        server = Desk(dimension=2048).start(0, 1, 2)
+        server = ScriptedServer(num_parameters=2048).start(0, 1, 2)
         for peer in order:
             values = np.random.default_rng(peer).normal(size=2048).astype("<f4").tobytes()
             server.send(peer, server.contribution(values=values, total_steps=7**peer, update_steps=7**peer))

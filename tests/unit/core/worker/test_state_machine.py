@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster, cluster_of
+from cluster import Cluster, make_cluster
 from scripted_server import incarnation, layout
 from small_sizes import SMALL
 
@@ -34,7 +34,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 
 
 def joined_worker() -> tuple[WorkerStateMachine, Cluster]:
-    run = cluster_of(1, density=0.5)
+    run = make_cluster(1, density=0.5)
     run.drain()
     return run.workers[0].engine, run
 
@@ -133,22 +133,22 @@ def engine_plan() -> Any:
 
 def test_snapshot_is_discarded_if_the_round_was_announced_again() -> None:
     """The training thread takes the snapshot. Before it arrives, the round may reopen on a different replica."""
-    run = cluster_of(2, density=1.0)
+    run = make_cluster(2, density=1.0)
     run.drain()
     worker = run.workers[0]
     worker.step()
-    worker.gather()
+    worker.take_snapshot()
     run.cut(worker)
     run.connect(worker)
     run.drain()
-    run.hand_over(worker)
+    run.run_io_callbacks(worker)
     assert worker.engine.contribution_log.sent == 0
     run.run()
     run.check_end()
 
 
 def test_late_or_duplicate_snapshot_is_not_sent() -> None:
-    run = cluster_of(1, density=1.0)
+    run = make_cluster(1, density=1.0)
     run.drain()
     worker = run.workers[0]
     opened = worker.open
@@ -156,16 +156,16 @@ def test_late_or_duplicate_snapshot_is_not_sent() -> None:
     values = worker.live[opened.indices]
     engine = worker.engine
     stale = replace(opened)  # an earlier announcement of the same round
-    assert engine.make_contribution(stale, values, worker.statistics, 1, 0) is None
-    first = engine.make_contribution(opened, values, worker.statistics, 1, 0)
+    assert engine.make_contribution(stale, values, worker.buffers, 1, 0) is None
+    first = engine.make_contribution(opened, values, worker.buffers, 1, 0)
     assert first
-    assert engine.make_contribution(opened, values + 1, worker.statistics, 1, 0) == []
+    assert engine.make_contribution(opened, values + 1, worker.buffers, 1, 0) == []
     engine.on_disconnect()
-    assert engine.make_contribution(opened, values, worker.statistics, 1, 0) is None
+    assert engine.make_contribution(opened, values, worker.buffers, 1, 0) is None
 
 
 def test_updates_arrive_in_round_order_and_include_the_contribution() -> None:
-    run = cluster_of(1, density=1.0)
+    run = make_cluster(1, density=1.0)
     worker = run.workers[0]
     run.run()
     rounds = [u for u in worker.history if isinstance(u, AggregateUpdate)]
