@@ -128,13 +128,13 @@ def selection(_: Path) -> Figure:
                     )
                     times[coordinate] += 1
         never, often = sum(t == 0 for t in times), sum(t > 1 for t in times)
-        summary = "each once" if (never, often) == (0, 0) else f"{never} never, {often} more than once"
-        axes.set_title(f"{kind.value}: of these {NUM_SHOWN}, {summary}", loc="left")
+        summary = "every weight exactly once" if never == often == 0 else f"{never} weights missed, {often} repeated"
+        axes.set_title(f"{kind.value.capitalize()}: {summary}", loc="left", fontsize=10, fontweight="bold")
         axes.set_xlim(0, NUM_SHOWN)
         axes.set_ylim(rounds + 0.5, 0.5)
         axes.set_yticks([1, 5, 10, 15, 20])
-        axes.set_xlabel(f"coordinate (the first {NUM_SHOWN} of {dimension:,})")
-    panels[0].set_ylabel("round")
+        axes.set_xlabel(f"Weight index (the first {NUM_SHOWN} of {dimension:,})")
+    panels[0].set_ylabel("Round")
     return figure
 
 
