@@ -70,7 +70,7 @@ Add `eval "$(loscar --print-completion bash)"` to `~/.bashrc`. Completion is als
 
 `run`, `server` and `worker` treat SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGPWR as a first SIGTERM, however
 often they arrive. Under `nohup`, SIGHUP is ignored.
-"""
+"""  # noqa: E501
 
 EXIT_CODES_INTRODUCTION = """\
 Every `loscar` command exits with one of these codes. In Python, the same errors are raised as subclasses of

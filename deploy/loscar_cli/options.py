@@ -1,8 +1,8 @@
 """Declares and parses command-line options, mostly from the fields of configuration dataclasses.
 
-`add_dataclass_options` declares the options of a dataclass (see `loscar_core.options`), `read_dataclass_options` parses their values, and
-`to_settings` converts them back for a configuration file. argparse keeps the values as strings and this module parses
-them, so that an invalid value produces one line and a specific exit code instead of the usage text.
+`add_dataclass_options` declares the options of a dataclass (see `loscar_core.options`), `read_dataclass_options` parses
+their values, and `to_settings` converts them back for a configuration file. argparse keeps the values as strings and
+this module parses them, so that an invalid value produces one line and a specific exit code instead of the usage text.
 
 All parsers raise a ConfigError that names the option. Their `option` argument is that name, such as "--workers".
 """

@@ -393,7 +393,8 @@ class Cluster(InvariantChecker):
         if self.server is not None:
             s = self.server
             lines.append(
-                f"server {s.phase} term {s.term} round {s.current_round and (s.current_round.plan, s.current_round.slots)}"
+                f"server {s.phase} term {s.term} "
+                f"round {s.current_round and (s.current_round.plan, s.current_round.slots)}"
             )
             lines += [
                 f"  {m.name} slot {m.slot} {m.state} ready={m.is_ready} streaming={m.is_streaming} "

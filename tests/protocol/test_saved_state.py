@@ -351,7 +351,7 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
             restart_server(cluster)  # With other workers further ahead, recovery would be ambiguous.
         incarnations.append(successor)
         goal = dead.engine.anchor.position.round + rng.randrange(2, 6)
-        cluster.run(until=lambda h=successor, g=goal: h.out or h.engine.anchor.position.round >= g)
+        cluster.run(until=lambda h=successor, g=goal: h.stopped or h.engine.anchor.position.round >= g)
         if successor.stopped:
             break
         # A step adds 1, which is far more than the rounding error of float32 and bfloat16.

@@ -1,8 +1,8 @@
 """The subcommands of `loscar`, one per module, and their shared helpers.
 
 A command's module defines `add_arguments(parser)` and `run(args)`, which returns the exit code. To add a command, write
-its module and add it to `COMMAND_GROUPS`. Only the requested command's module is imported, and heavy imports belong inside
-`run`, so that `loscar --help` is fast and does not need PyTorch.
+its module and add it to `COMMAND_GROUPS`. Only the requested command's module is imported, and heavy imports belong
+inside `run`, so that `loscar --help` is fast and does not need PyTorch.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ class _Console(Console):
 
 
 def make_console(stream: IO[str]) -> Console:
-    """Create a rich console for `stream`. If it is not a terminal, the console is `NON_TTY_CONSOLE_WIDTH` characters wide."""
+    """Create a rich console for `stream`. If it is not a terminal, the console has a fixed width."""
     return _Console(file=stream) if stream.isatty() else _Console(file=stream, width=NON_TTY_CONSOLE_WIDTH)
 
 
@@ -156,7 +156,7 @@ class ProgressDisplay:
             self._display.stop()
 
     def show(self, status: RunStatus, *, last: bool = False) -> None:
-        """Update the live table. Without a terminal, print a line every `PROGRESS_LINE_INTERVAL_S` and for the `last` status."""
+        """Update the live table. Without a terminal, print a line periodically and for the `last` status."""
         if self._display is not None:
             self._display.update(status_table(status, self._console.width))
         elif not self._quiet and (last or time.monotonic() - self._last_line_s >= PROGRESS_LINE_INTERVAL_S):

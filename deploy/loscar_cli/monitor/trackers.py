@@ -84,7 +84,7 @@ class ExperimentTrackerGroup:
         self._call_all(lambda tracker: tracker.settings(values))
 
     def record(self, status: RunStatus) -> None:
-        """Record the numeric fields of `status`, unless the previous record is too recent (`MIN_LOG_INTERVAL_FRACTION`)."""
+        """Record the numeric fields of `status`, unless the previous record is too recent."""
         self._round = status.round
         is_too_soon = 0 <= status.elapsed_s - self._recorded_s < MIN_LOG_INTERVAL_FRACTION * status.elapsed_s
         if not is_too_soon or status.phase == "finished":

@@ -199,7 +199,8 @@ def _table(plan: RunEstimate) -> Table:
     row("memory", f"about {worker} for a worker, besides model and optimizer; {server} for the server")
     row(
         "start and end",
-        f"up to {format_duration(plan.start_s)} to distribute the model, {format_duration(plan.final_s)} for the final rounds",
+        f"up to {format_duration(plan.start_s)} to distribute the model, "
+        f"{format_duration(plan.final_s)} for the final rounds",
     )
     return table
 

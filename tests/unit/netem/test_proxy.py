@@ -825,7 +825,8 @@ def test_run_link_prints_address_and_traffic() -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_link_command_exits_on_signal(number: signal.Signals) -> None:
-    code = "from loscar_lab.link_emulator_process import main; raise SystemExit(main('127.0.0.1:0', '127.0.0.1:9', 'lan', 0))"
+    code = "from loscar_lab.link_emulator_process import main\n"
+    code += "raise SystemExit(main('127.0.0.1:0', '127.0.0.1:9', 'lan', 0))"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

@@ -467,10 +467,10 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     server.tick(server.now + 5)
     assert server.machine.phase is ServerPhase.RUNNING
     assert server.machine.term == original.machine.term + 1
-    before = [len(d.got(1, AggregateChunk)) for d in (original, server)]
+    before = [len(d.received(1, AggregateChunk)) for d in (original, server)]
     for target in (original, server):
         contribute(target, 8)
-    aggregates = [d.got(1, AggregateChunk)[n:] for d, n in zip((original, server), before, strict=True)]
+    aggregates = [d.received(1, AggregateChunk)[n:] for d, n in zip((original, server), before, strict=True)]
     assert len(aggregates[0]) == 16  # Each round has one parameter bucket and one buffer bucket.
     assert aggregates[0] == aggregates[1]
     assert server.machine.replica is not None
@@ -485,7 +485,7 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     other.ready(1, 2)
     other.tick(other.now + 5)
     contribute(other, 8)
-    assert other.got(1, AggregateChunk)[-16:] != aggregates[0], "the residual must affect the aggregates"
+    assert other.received(1, AggregateChunk)[-16:] != aggregates[0], "the residual must affect the aggregates"
 
 
 def test_resume_restores_run_time_and_config_but_allows_new_end() -> None:

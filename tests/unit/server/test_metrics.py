@@ -226,7 +226,9 @@ def test_overlap_steps_histogram_uses_reported_values() -> None:
 
 def test_gauges_match_server_machine_state() -> None:
     with metered_server(
-        limits={"round_timeout_s": 100.0}, dimension=100, config={"density": 0.25, "selection": SelectionKind.RANDOM}
+        limits={"round_timeout_s": 100.0},
+        num_parameters=100,
+        config={"density": 0.25, "selection": SelectionKind.RANDOM},
     ) as server:
         before = server.scrape()
         assert before.nonzero("loscar_server_phase") == {(("phase", "waiting"),): 1}

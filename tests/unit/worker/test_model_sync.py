@@ -95,7 +95,7 @@ class Worker(SimulatedSync):
         self.record_step()
 
 
-class Bench:
+class InMemoryCluster:
     """A run whose messages all arrive when `deliver` is called.
 
     Timers fire at the next call of `deliver`. If `tick_s` is set, each reading of the clock advances it by that
@@ -176,7 +176,7 @@ class Bench:
 
 def test_snapshot_is_not_used_for_the_same_round_with_another_plan() -> None:
     """A new server makes the open round final while the values for a sparse round are in flight."""
-    bench = Bench(1, density=0.2)
+    bench = InMemoryCluster(1, density=0.2)
     (worker,) = bench.workers
     bench.deliver()
     while worker.engine.anchor.position.round < 2:
@@ -197,7 +197,7 @@ def test_snapshot_is_not_used_for_the_same_round_with_another_plan() -> None:
     assert worker.engine.contribution_log.outstanding == 0
 
 
-def run_with_server_crash(bench: Bench, turns: int) -> None:
+def run_with_server_crash(bench: InMemoryCluster, turns: int) -> None:
     """Complete a run in which each worker trains its own coordinates and the server crashes once."""
     for i, worker in enumerate(bench.workers):
         worker.trained_slice = slice(10 * i, 10 * i + 10)
@@ -218,7 +218,7 @@ def test_models_of_every_dtype_end_with_the_mean_progress(density: float, local_
     """Steps are as small as bfloat16 allows, and their averages are smaller. The server crashes once."""
     dtypes = torch.float32, torch.bfloat16, torch.float16, torch.float64
     rounds = 60 if local_steps else 300  # Without a fixed step count, rounds follow each other faster.
-    bench = Bench(4, dtypes=dtypes, density=density, local_steps=local_steps, rounds=rounds)
+    bench = InMemoryCluster(4, dtypes=dtypes, density=density, local_steps=local_steps, rounds=rounds)
     run_with_server_crash(bench, turns=1000)
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned.min() > 10 * STEP_SIZE
@@ -240,7 +240,7 @@ def test_only_shard_0_is_notified_that_a_worker_is_draining() -> None:
 
 def test_rounds_do_not_wait_for_a_slow_step() -> None:
     """One worker's step lasts as long as sixty steps of the others. It contributes to all rounds in the meantime."""
-    bench = Bench(3, density=0.25, local_steps=None, rounds=400, wire_dtype=WireDtype.FLOAT32)
+    bench = InMemoryCluster(3, density=0.25, local_steps=None, rounds=400, wire_dtype=WireDtype.FLOAT32)
     *quick, slow = bench.workers
     for i, worker in enumerate(bench.workers):
         worker.trained_slice = slice(10 * i, 10 * i + 10)
@@ -273,7 +273,7 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
 @pytest.mark.parametrize("extra_steps", [0, 1, 2])
 def test_worker_that_drains_while_a_round_waits_for_its_prefetch_loses_nothing(extra_steps: int) -> None:
     """The wait for the staged snapshot times out while a snapshot for the same round is in flight to the event loop."""
-    bench = Bench(2, density=0.25, local_steps=None, wire_dtype=WireDtype.FLOAT32)
+    bench = InMemoryCluster(2, density=0.25, local_steps=None, wire_dtype=WireDtype.FLOAT32)
     leaver, other = bench.workers
     leaver.trained_slice = slice(0, 40)
     bench.deliver()
@@ -314,7 +314,7 @@ class InPlaceMethod(LoscarSgd):
 
 def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
     """The worker reports the previous anchor when a server has lost its state, and may have to resend its values."""
-    bench = Bench(1, density=0.5, local_steps=None)
+    bench = InMemoryCluster(1, density=0.5, local_steps=None)
     (worker,) = bench.workers
     worker.trained_slice = slice(0, 40)
     with pytest.MonkeyPatch.context() as patch:
@@ -336,7 +336,7 @@ def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
 def test_workers_learn_with_incremental_copies_and_merges() -> None:
     """Many steps pass between the first and the last coordinate of each copy and each merge."""
     config = {"density": 0.5, "local_steps": None, "rounds": 100, "wire_dtype": WireDtype.FLOAT32}
-    bench = Bench(
+    bench = InMemoryCluster(
         3, tick_s=MIN_MERGE_TIME_BUDGET_S, sizes=TransferSizes(merge_block_size=3, gather_block_size=3), **config
     )
     for i, worker in enumerate(bench.workers):
@@ -387,7 +387,7 @@ def test_nothing_is_lost_while_a_gpu_lags_behind_its_host(
 
     monkeypatch.setattr(HostCopy, "is_ready", property(arrived))
     monkeypatch.setattr(HostCopy, "values", values)
-    bench = Bench(3, density=0.25, local_steps=local_steps, rounds=60, wire_dtype=WireDtype.FLOAT32)
+    bench = InMemoryCluster(3, density=0.25, local_steps=local_steps, rounds=60, wire_dtype=WireDtype.FLOAT32)
     run_with_server_crash(bench, turns=1500)
     assert len(polls) > 60
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
@@ -411,7 +411,7 @@ def test_large_model_ends_with_the_mean_progress(
     """
     monkeypatch.setattr(LoscarSgd, "elementwise", density is None)
     config = {"density": density, "local_steps": local_steps, "wire_dtype": WireDtype.FLOAT32, "selection": None}
-    bench = Bench(
+    bench = InMemoryCluster(
         4,
         rounds=300,
         sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=very_large_size)),
@@ -426,7 +426,7 @@ def test_large_model_ends_with_the_mean_progress(
 
 
 def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
-    bench = Bench(
+    bench = InMemoryCluster(
         3,
         rounds=200,
         sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1)),
@@ -452,7 +452,7 @@ def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
 def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     """The server may change the size and the wire dtype of rounds any number of times."""
     size = 1 << 16
-    bench = Bench(1, size=size, local_steps=None)
+    bench = InMemoryCluster(1, size=size, local_steps=None)
     (worker,) = bench.workers
     bench.deliver()
     assert bench.machine.aggregator is not None
@@ -472,7 +472,9 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
 def test_low_precision_weights_merge_without_an_extra_copy_of_the_anchor() -> None:
     def peak(dtype: torch.dtype) -> int:
         sizes = TransferSizes(max_bucket_size=1 << 12, memory=MemoryLimits(very_large_model_size=1))
-        bench = Bench(1, size=1 << 19, dtypes=[dtype], sizes=sizes, selection=SelectionKind.RANGE, density=0.25)
+        bench = InMemoryCluster(
+            1, size=1 << 19, dtypes=[dtype], sizes=sizes, selection=SelectionKind.RANGE, density=0.25
+        )
         (worker,) = bench.workers
         bench.deliver()
         worker.trained_slice = slice(None)
