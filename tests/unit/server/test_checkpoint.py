@@ -413,7 +413,7 @@ def test_kill_during_write_leaves_intact_checkpoint(
         checkpoints.write(two_states[0])
     for num_writes in (3, 4, 5, 6):
         writer = processes.python("-c", WRITER, str(directory))
-        wait_until(lambda w=writer, n=num_writes: len(w.stopped.split()) >= n, "checkpoints are written")
+        wait_until(lambda w=writer, n=num_writes: len(w.out.split()) >= n, "checkpoints are written")
         writer.signal(signal.SIGKILL)
         writer.wait()
         last_printed = int(writer.out.split()[-1])
