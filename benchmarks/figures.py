@@ -113,7 +113,8 @@ def speedup_sentence() -> str:
     gpt = load("speedup")["speedups"]["gpt"]
     two, four, eight = (format_speedup(statistics.fmean(gpt[fleet])) for fleet in ("1, 1", "four at 1", "eight at 1"))
     return (
-        f"In a simulation with 100 Mbit/s connections and the traffic of a 124M-parameter model, **two machines reach\n"
+        "In a simulation of a small GPT with the traffic of a 124M-parameter model, at 100 Mbit/s, "
+        "**two machines reach\n"
         f"the same test loss {two} as fast as one, four machines {four}, and eight machines {eight}**."
     )
 

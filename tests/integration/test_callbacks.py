@@ -298,8 +298,8 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
     class Watch(lightning.Callback):  # type: ignore[name-defined, misc]
         def on_train_start(self, *_: object) -> None:
             assert callback.session is not None
-            report = callback.session.report_loss
-            callback.session.report_loss = lambda loss: (losses.append(float(loss)), report(loss))  # type: ignore
+            step = callback.session.step
+            callback.session.step = lambda loss: (losses.append(float(loss)), step(loss=loss))  # type: ignore
 
         def on_before_backward(self, trainer: object, module: object, loss: Tensor) -> None:
             seen.append(loss.item() * ACCUMULATE)

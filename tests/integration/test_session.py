@@ -698,7 +698,7 @@ def test_forked_data_loaders_work_during_a_session(processes: Processes) -> None
     assert "all epochs done" in process.out
     # The run has no end, so the worker does not wait for it. It says so even if logging is not configured.
     first, second = process.err.splitlines()
-    assert first.startswith("the run has no --rounds, --duration or --max-steps: forking hands over")
+    assert first.startswith("the run has no --rounds, --duration or --max-steps: forking sends its remaining progress")
     assert second == "forking has left before the run's end: it keeps its local model, not the global one"
     assert departure_reason(server, "forking") == "left"
 
