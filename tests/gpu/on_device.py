@@ -214,7 +214,7 @@ def upload_without_synchronization(values: Tensor, device: torch.device) -> Tens
 @pytest.mark.parametrize(
     ("owner", "name", "faulty", "message"),
     [
-        (LossMeter, "add", read_loss, r"a step has waited aten::_local_scalar_dense in .*participant\.step"),
+        (LossMeter, "add", read_loss, r"a step has waited aten::_local_scalar_dense in .*blocking_calls\.step"),
         (HostCopy, "add", copy_without_an_event, "are not finite"),
         (thread_mailbox, "copy_to_device", upload_without_synchronization, "unsynchronized streams: "),
     ],

@@ -135,7 +135,7 @@ def resend_included_progress(patch: pytest.MonkeyPatch) -> None:
 
 def skip_add_back(patch: pytest.MonkeyPatch) -> None:
     """Make a straggler ignore progress that was lost with the server's residual."""
-    patch.setattr(reconcile_contributions, "_add_back_not_carried", lambda *_: [])
+    patch.setattr(reconcile_contributions, "_restore_lost_residual", lambda *_: [])
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_audit_detects_a_faulty_state_machine(
     fault: Callable[[pytest.MonkeyPatch], None], run: Callable[[int], Cluster], text: str
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        for method in ("read", "saved"):  # Otherwise the oracle would detect most faults before the audit.
+        for method in ("on_effects", "on_checkpoint"):  # Otherwise the oracle would detect most faults first.
             patch.setattr(Oracle, method, lambda *_: None)
         fault(patch)
         records = AuditRecords.from_cluster(run(0))
