@@ -269,7 +269,8 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
         *crew.server_flags, "--min-workers", "3", "--worker-timeout", "3s", "--round-timeout", "1s"
     )
     command = ["-m", "chaos_run.worker", "--server", server.address, "--name", "stalling", "--slot", "2"]
-    command += ["--workers", "3", "--folder", str(crew.directory), "--seed", str(CONFIG.seed), "--step-time", "0.01"]
+    command += ["--num-partitions", "3", "--folder", str(crew.directory)]
+    command += ["--seed", str(CONFIG.seed), "--step-time", "0.01"]
     process = processes.python(*command, PYTHONPATH=str(HARNESS))
     crew.join(dict.fromkeys(("w0", "w1"), server.address))
     wait_for_rounds(crew, server)

@@ -76,6 +76,7 @@ def load() -> None:
         Event=torch.Event,
         current_stream=lambda device=None: accelerator.current_stream(device),
         get_device_capability=lambda device=None: (8, 0),
+        get_device_name=lambda device=None: "Pretend GPU",
         manual_seed_all=lambda seed: None,
         get_rng_state=lambda device=None: torch.get_rng_state(),
         set_rng_state=lambda state, device=None: None,
