@@ -205,6 +205,7 @@ def test_commands_are_found() -> None:
 # --- the complete example -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_training_loop_example_runs(tmp_path: Path) -> None:
     """Run the first script of the training loop guide in two processes against a real server."""
     page = ROOT / "docs" / "guides" / "training-loop.md"

@@ -64,6 +64,7 @@ def get_status(join_url: str) -> Any:
     return asyncio.run(call())
 
 
+@pytest.mark.slow
 def test_printed_join_commands_are_enough_to_train(processes: Processes, tmp_path: Path) -> None:
     """The commands use the installed program, and the token appears in no log or output file."""
     flags = "--min-workers 3 --rounds 8 --log-level warning"

@@ -83,9 +83,8 @@ def assert_run_resumed(
     assert server.wait() == 0, server.err
 
 
-@pytest.mark.parametrize(
-    "checkpoints", [pytest.param(True, marks=pytest.mark.slow), False], ids=["from its checkpoint", "from its workers"]
-)
+@pytest.mark.parametrize("checkpoints", [True, False], ids=["from its checkpoint", "from its workers"])
+@pytest.mark.slow
 def test_paused_run_resumes_without_losing_contributions(
     processes: Processes, crew: AuditedWorkers, *, checkpoints: bool
 ) -> None:

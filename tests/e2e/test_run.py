@@ -335,6 +335,7 @@ def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
     wait_until(lambda: not any(alive(c) for c in children), "no process is left behind")
 
 
+@pytest.mark.slow
 def test_run_shows_a_progress_bar_and_ends_with_accuracy_and_report(tmp_path: Path) -> None:
     flags = ["--task", "tiny_task:Tiny", "--workers", "1", "--duration", "1s", "--link", "none"]
     with pseudo_terminal.Terminal(

@@ -59,6 +59,7 @@ def test_top_k_updates_are_weighted_by_work_too() -> None:
     assert FaultyFleet(task(), [1, 0.1], config=config).loss() <= 1.03 * FaultyFleet(task(), [1], config=config).loss()
 
 
+@pytest.mark.slow
 def test_batch_norm_statistics_reach_the_global_model_when_every_step_ends_with_a_merge() -> None:
     """Only 51 of the 300 batches arrived when a merge overwrote the buffers before they were sent."""
     run = FaultyFleet(

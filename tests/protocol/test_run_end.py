@@ -176,6 +176,7 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
     assert (server.machine.stop_reason is not None) is stops
 
 
+@pytest.mark.slow
 def test_long_pause_does_not_create_spurious_progress() -> None:
     """A bfloat16 sum would stop growing at 256 times its terms. The worker that keeps training is not an outlier."""
     size, sizes = 64, TransferSizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=1))

@@ -217,9 +217,8 @@ def test_run_restarts_from_the_stragglers_model_if_no_other_replica_survives() -
     assert np.linalg.norm(current - last) < np.linalg.norm(last - initial) / 2
 
 
-@pytest.mark.parametrize(
-    "later_s", [1.0, *(pytest.param(s, marks=pytest.mark.slow) for s in (0.0, 0.5, 1.5, 2.5, 4.0))]
-)
+@pytest.mark.parametrize("later_s", [0.0, 0.5, 1.0, 1.5, 2.5, 4.0])
+@pytest.mark.slow
 def test_restarted_server_does_not_count_async_updates_twice(later_s: float) -> None:
     """The inclusion table does not record asynchronous updates. Each step adds 1 to every coordinate."""
     run = SlowLink(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
@@ -423,6 +422,7 @@ def test_open_round_includes_an_async_update() -> None:
     assert not residual[current.indexer].any()
 
 
+@pytest.mark.slow
 def test_straggler_is_promoted_when_its_link_recovers() -> None:
     run = SlowLink(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     initial = run.workers[0].live.copy()

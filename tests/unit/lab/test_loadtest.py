@@ -34,6 +34,7 @@ def result_of(process: Process) -> dict[str, Any]:
     return result
 
 
+@pytest.mark.slow
 def test_every_contribution_is_measured(processes: Processes) -> None:
     result = result_of(loadtest(processes, "--rounds", "40"))
     assert (result["workers"], result["coordinates"], result["rounds"]) == (4, 1000, 40)

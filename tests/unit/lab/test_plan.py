@@ -82,16 +82,13 @@ def test_server_link_is_shared_among_workers(capsys: pytest.CaptureFixture[str])
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        pytest.param(
-            "--workers 4 --link rtt=50ms,rate=100mbit",
-            r"\d\.\d× to \d\.\d× over the fastest machine alone",
-            marks=pytest.mark.slow,
-        ),
+        ("--workers 4 --link rtt=50ms,rate=100mbit", r"\d\.\d× to \d\.\d× over the fastest machine alone"),
         ("--workers 2 --slowdown 1,10 --link rtt=50ms,rate=100mbit", "none"),
-        pytest.param("--workers 4 --link rtt=50ms,rate=1mbit", "none", marks=pytest.mark.slow),
+        ("--workers 4 --link rtt=50ms,rate=1mbit", "none"),
     ],
     ids=["equal machines", "a slow second machine", "slow links"],
 )
+@pytest.mark.slow
 def test_expected_speedup_is_range_or_none(flags: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", "--params", "124M", "--step-time", "200ms", *flags.split()]) == 0
     assert re.match(f"expected speedup +{expected}", capsys.readouterr().out)
@@ -314,7 +311,8 @@ def test_documented_examples_match_output(capsys: pytest.CaptureFixture[str]) ->
         assert printed == shown.strip().splitlines()
 
 
-@pytest.mark.parametrize("slowdown", ["1,1.5,10", pytest.param("1,1,100", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("slowdown", ["1,1.5,10", "1,1,100"])
+@pytest.mark.slow
 def test_plan_with_unequal_links_fits_each_link(slowdown: str, capsys: pytest.CaptureFixture[str]) -> None:
     links = "lan;rtt=30ms,up=10mbit,down=100mbit;lan"
     arguments = ["--params", "135e6", "--step-time", "0.3s", "--workers", "3", "--slowdown", slowdown, "--link", links]
