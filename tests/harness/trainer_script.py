@@ -76,3 +76,4 @@ if __name__ == "__main__":
     trained = {"huggingface": huggingface, "lightning": lightning}[sys.argv[1]](sys.argv[2], Path(sys.argv[3]))
     values = torch.cat([p.detach().reshape(-1) for p in trained.parameters()]).numpy()
     print(f"rank {dist.get_rank()} has {zlib.crc32(values.tobytes())}", flush=True)
+    dist.destroy_process_group()  # Otherwise its threads may abort the process when the interpreter exits.
