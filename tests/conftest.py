@@ -54,6 +54,17 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
         started.kill_all()
 
 
+@pytest.fixture
+def no_earlier_optimizers() -> None:
+    """Keep `loscar.attach`, which joins the models of all live optimizers, from finding those of earlier tests."""
+    from torch.optim import Optimizer
+
+    from loscar._attach.attach import _optimizer_groups
+    from loscar._attach.model_discovery import live_instances
+
+    _optimizer_groups.update(dict.fromkeys(live_instances(Optimizer), object()))
+
+
 def crash_log_path(workerinput: dict[str, Any]) -> Path:
     """Return the file for a pytest-xdist process's crash output, since its standard output is discarded."""
     return Path(tempfile.gettempdir()) / f"loscar-tests-{workerinput['testrunuid']}-{workerinput['workerid']}.txt"

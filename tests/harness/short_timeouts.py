@@ -9,8 +9,9 @@ from loscar_cli.main import main
 from loscar_proto.rpc import channel
 from loscar_server import config
 
-HELLO_S, STALL_S, FETCHES = 0.5, 1.0, 2
-MILLISECONDS = {"grpc.server_handshake_timeout_ms": 500, "grpc.max_connection_idle_ms": 1000}
+# Well-behaved test clients must meet the hello timeout too, even if the test process pauses to collect garbage.
+HELLO_S, STALL_S, FETCHES = 2.0, 1.0, 2
+MILLISECONDS = {"grpc.server_handshake_timeout_ms": 1000, "grpc.max_connection_idle_ms": 1000}
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from loscar._attach import startup
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar_core.errors import ConfigError, ModelMismatchError
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
 
 SCRIPT = """
 import importlib.util, logging, sys, time

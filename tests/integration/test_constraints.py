@@ -103,6 +103,7 @@ def test_loop_that_ends_before_the_run_gets_models_within_its_bounds(mode: str, 
     train_two(processes, train, "--duration", "1h", "--local-steps", "4")
 
 
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_attached_script_saves_normalized_weights_after_the_run(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--max-steps", "30", "--wire-dtype", "int4")
     model = nn.Linear(8, 4, bias=False)

@@ -114,6 +114,7 @@ def test_different_setting_is_rejected_with_its_name_and_both_values(processes: 
         session.close()
 
 
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_attach_compares_the_label_order_of_the_data_set(processes: Processes) -> None:
     server = processes.server("--min-workers", "1")
     first = loscar.join(server.address, nn.Linear(2, 1), name="first", metadata={"labels[0]": "cat"})

@@ -108,7 +108,7 @@ def test_stream_without_hello_is_closed(run: LiveRun) -> None:
     with RawStream(run.channel) as stream:
         assert stream.status() == (
             grpc.StatusCode.INVALID_ARGUMENT,
-            "MalformedMessageError: received no Hello message within 0.5 s",
+            "MalformedMessageError: received no Hello message within 2 s",
         )
     assert run.count_rejections("MalformedMessageError") == before + 1
 
@@ -293,15 +293,17 @@ def test_worker_name_cannot_inject_log_lines(run: LiveRun) -> None:
 # --- capacity limits ----------------------------------------------------------------------------------------
 
 
-def test_streams_above_per_host_limit_are_rejected(run: LiveRun) -> None:
-    before = run.count_rejections("RejectedError")
+def test_streams_above_per_host_limit_are_rejected(processes: Processes) -> None:
+    server = processes.server("--min-workers", "3", "--streams-per-host", "2")
     with contextlib.ExitStack() as stack:
-        streams = [stack.enter_context(RawStream(run.channel)) for _ in range(7)]
-        # The well-behaved worker uses one of the six streams.
-        ends = [s.status() for s in streams]
-    crowded = [details for code, details in ends if code is grpc.StatusCode.RESOURCE_EXHAUSTED]
-    assert crowded == ["RejectedError: 127.0.0.1 has 6 streams already"] * 2
-    assert run.count_rejections("RejectedError") == before + 2
+        channel = stack.enter_context(grpc.insecure_channel(server.address))
+        for name in ("first", "second"):  # A reply proves that the server has counted the stream.
+            stream = stack.enter_context(RawStream(channel))
+            stream.send(make_engine(name, 8).make_hello())
+            assert isinstance(stream.read(), Welcome)
+        ends = [stack.enter_context(RawStream(channel)).status() for _ in range(2)]
+    assert ends == [(grpc.StatusCode.RESOURCE_EXHAUSTED, "RejectedError: 127.0.0.1 has 2 streams already")] * 2
+    assert [(entry.kind, entry.count) for entry in status_of(server.address).rejections] == [("RejectedError", 2)]
 
 
 def test_members_above_limit_are_rejected(run: LiveRun) -> None:
