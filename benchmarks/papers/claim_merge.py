@@ -78,10 +78,10 @@ def main() -> int:
                 rows.append((*row, f"{ratio:.2f}"))
                 print(*rows[-1], file=sys.stderr, flush=True)
     targets = [
-        _bench.Target(f"ratio, N = {schedule[0]}", ratios["digits", 1.0, *schedule], "at least", min_ratio)
+        _bench.Target(f"ratio, N = {schedule[0]}", ratios[("digits", 1.0, *schedule)], "at least", min_ratio)
         for schedule, min_ratio in MIN_RATIOS.items()
     ]
-    closer = all(ratios["digits", 0.05, *schedule] < ratios["digits", 1.0, *schedule] for schedule in SCHEDULES)
+    closer = all(ratios[("digits", 0.05, *schedule)] < ratios[("digits", 1.0, *schedule)] for schedule in SCHEDULES)
     targets.append(_bench.Target("smaller ratios at density 0.05", closer, "exactly", True))
     headings = ("task", "density", "N", "Q", "corrected", "overwriting", "ratio")
     return _bench.finish("claim_merge", arguments, {"runs": runs}, headings, rows, targets)

@@ -4,8 +4,9 @@ Usage, in the directory of pyproject.toml: requirements.py [EXTRA …]
 """
 
 import sys
-import tomllib
 from pathlib import Path
+
+import tomllib
 
 project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
 print(*project["dependencies"], sep="\n")

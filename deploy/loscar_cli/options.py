@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import tomllib
 import typing
 from argparse import ArgumentParser, Namespace
 from collections.abc import Collection, Mapping, Sequence
@@ -22,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from loscar_cli.log_format import LOG_FORMATS
+from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.options import Option, iter_options
 from loscar_core.units import read_count, read_duration, read_size, write_count, write_duration

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import sys
 from collections.abc import Callable
+
+import uvloop
 
 from loscar_cli import log_format
 from loscar_core.errors import ConfigError
@@ -62,11 +63,6 @@ async def run_link(
 
 def main(listen: str, to: str, spec: str, seed: int) -> int:
     """Run one emulated link in the foreground until SIGINT or SIGTERM, and return the exit status."""
-    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
-    if sys.platform != "win32":
-        import uvloop
-
-        loop_factory = uvloop.new_event_loop
 
     def print_line(line: str) -> None:
         print(line, flush=True)
@@ -74,6 +70,5 @@ def main(listen: str, to: str, spec: str, seed: int) -> int:
             log.info(line)
 
     log_format.set_context(role="link")
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        runner.run(run_link(listen, to, spec, seed=seed, print_line=print_line))
+    uvloop.run(run_link(listen, to, spec, seed=seed, print_line=print_line))
     return 0

@@ -11,13 +11,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from safetensors.numpy import load_file
 from torch import nn
+from typing_extensions import Self
 
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import Task

@@ -27,7 +27,8 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
 from types import TracebackType
-from typing import Self
+
+from typing_extensions import Self
 
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_netem.link_model import OneWayLinkModel, Window

@@ -26,10 +26,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from enum import StrEnum
 
 import numpy as np
 
+from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import MergeInput, Method

@@ -15,10 +15,10 @@ training thread only has to copy one array to the model's device and add it.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
 
 import numpy as np
 
+from loscar_core.backports import StrEnum
 from loscar_core.compression.codecs import Floats
 
 

@@ -18,9 +18,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Any
 
+from loscar_core.backports import StrEnum
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge

@@ -10,9 +10,9 @@ import hashlib
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from enum import StrEnum
 
 from loscar_core import PROTOCOL_VERSION as PROTOCOL_VERSION
+from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind

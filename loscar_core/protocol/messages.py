@@ -7,11 +7,12 @@ that the server encodes an aggregate only once for all members.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from enum import IntEnum, StrEnum
+from enum import IntEnum
 
 import numpy as np
 from numpy.typing import NDArray
 
+from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import Payload
 from loscar_core.compression.lossless import pack, unpack
 from loscar_core.data.sample_ranges import DataAssignment

@@ -67,7 +67,7 @@ class CheckpointSaver:
     async def run(self) -> None:
         """Write checkpoints until canceled. After the run has finished, this retries a final checkpoint that failed."""
         while True:
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._save_requested.wait(), self._interval_s)
             self._save_requested.clear()
             if not self._should_wait_for_final_checkpoint():

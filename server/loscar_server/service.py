@@ -351,7 +351,7 @@ class ParameterService:
         self.stop(sanitize_text(request.reason) or "asked to stop")
         if self.machine.replica is not None:
             # Once most workers know of the request, the next server finishes the run even if this one crashes.
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stop_replicated.wait(), STOP_ACK_TIMEOUT_S)
         return pb.StopReply()
 

@@ -87,5 +87,5 @@ class StreamTable:
 
     async def wait_until_empty(self, timeout_s: float) -> None:
         """Wait until no stream is open or the timeout expires."""
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._empty.wait(), timeout_s)

@@ -9,13 +9,14 @@ import shutil
 import socket
 import subprocess
 import threading
-import tomllib
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 from paths import ROOT
+
+from loscar_core.backports import tomllib
 
 DEPLOY = ROOT / "deploy"
 

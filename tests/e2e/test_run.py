@@ -10,7 +10,6 @@ import select
 import subprocess
 import sys
 import time
-import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
@@ -30,6 +29,7 @@ import loscar_cli
 from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.run_dir.reader import load_run
+from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, selection_size
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 from cryptography import x509
@@ -26,7 +26,7 @@ def make_certificates(
         days: Number of days from now until the certificates expire. May be negative.
         starts_in_days: Number of days from now until the certificates become valid. May be negative.
     """
-    now = datetime.now(UTC)
+    now = datetime.now(timezone.utc)
 
     def issue(name: str, *extensions: x509.ExtensionType) -> None:
         key = ec.generate_private_key(ec.SECP256R1())

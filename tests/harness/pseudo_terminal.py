@@ -13,9 +13,9 @@ import sys
 import termios
 import time
 from types import TracebackType
-from typing import Self
 
 from processes import DEADLINE_S, kill_tree
+from typing_extensions import Self
 
 _CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 

@@ -11,11 +11,12 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 import grpc
 import numpy as np
 from processes import DEADLINE_S
+from typing_extensions import Self
 
 from loscar_core.protocol.messages import (
     AggregateChunk,

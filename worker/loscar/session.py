@@ -12,10 +12,11 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields
 from types import TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import Self
 
 from loscar._sync.blocking_calls import Participant
 from loscar._sync.ddp_ranks import RankBroadcast, multi_rank_split_error

@@ -151,7 +151,7 @@ def check_certificate(path: Path, key: Path | None = None, ca: Path | None = Non
             cert.verify_directly_issued_by(_load_pem(ca, x509.load_pem_x509_certificate, "certificate"))
         except (ValueError, TypeError, InvalidSignature):
             raise AuthenticationError(f"{path} was not signed by {ca}") from None
-    now = datetime.datetime.now(datetime.UTC)
+    now = datetime.datetime.now(datetime.timezone.utc)
     remaining = cert.not_valid_after_utc - now
     if cert.not_valid_before_utc > now:
         since = f"{cert.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"

@@ -252,7 +252,7 @@ class LocalRun:
         log = self._run_dir.log("server")
         self._server = server = await self._children.start("loscar_cli server", settings, log, read_stdout=True)
         assert server.process.stdout is not None
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(asyncio.TimeoutError):
             line = await asyncio.wait_for(server.process.stdout.readline(), START_TIMEOUT_S)
             if line:
                 info: dict[str, str] = json.loads(line)
@@ -260,7 +260,7 @@ class LocalRun:
                     self._progress.print(f"dashboard at {info['dashboard']}")
                 return info["listening"]
         self.shutdown.raise_if_forced()
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(server.process.wait(), EXIT_TIMEOUT_S)
         raise _child_error(f"the server did not start: {server.last_error()}", server.returncode)
 
@@ -329,13 +329,13 @@ class LocalRun:
                 if status.elapsed_s < 0:
                     raise InterruptedRunError("interrupted before the run started")
                 await client.stop("interrupted" if self.shutdown.requested else "the target loss is reached")
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self.shutdown.forced.wait(), STATUS_POLL_INTERVAL_S)
 
     async def _diagnose_connect_error(self, error: ConnectError) -> LoscarError:
         """Return the cause of a failed call to the server: a forced stop, the server's exit, or else `error` itself."""
         if self._server is not None:
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._server.wait(), EXIT_TIMEOUT_S)
             try:
                 self._check_server()

@@ -13,7 +13,6 @@ import os
 import signal
 import sys
 import threading
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +21,7 @@ from typing import Any
 import tomli_w
 
 from loscar_cli.log_format import FORMAT_ENV_VAR
+from loscar_core.backports import tomllib
 from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.log_rotation import rotate_if_large
 

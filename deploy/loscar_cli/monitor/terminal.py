@@ -8,12 +8,13 @@ import time
 from collections.abc import Sequence
 from itertools import pairwise
 from types import TracebackType
-from typing import IO, Any, Self
+from typing import IO, Any
 
 from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
+from typing_extensions import Self
 
 from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.monitor.progress_table import (

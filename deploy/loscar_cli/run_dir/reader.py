@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import re
-import tomllib
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from statistics import median
 from typing import Any
 
 from loscar_cli.options import parse_float
+from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, DataMissingError
 
 RUN_DIR_HINT = "pass a directory written by `loscar run` or by another command's --output"

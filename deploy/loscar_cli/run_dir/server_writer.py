@@ -61,7 +61,7 @@ class ServerRunWriter:
             status = service.current_status()
             finished = False
             while not finished:
-                with contextlib.suppress(TimeoutError):
+                with contextlib.suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(service.finished.wait(), STATUS_INTERVAL_S)
                 finished = service.finished.is_set()
                 previous, status = status, service.current_status()

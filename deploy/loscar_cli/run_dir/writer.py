@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-import tomllib
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -17,6 +16,7 @@ from loscar_cli.options import DefaultOptionValue
 from loscar_cli.ray_options import RayOptions
 from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.strict_json import dumps
+from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, ResourceError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig

@@ -13,8 +13,8 @@ from cryptography.x509.oid import NameOID
 from loscar_proto.rpc.join_url import CERTIFICATE_HOSTNAME
 from loscar_proto.system.atomic_files import open_atomic
 
-VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-VALID_UNTIL = datetime.datetime(2200, 1, 1, tzinfo=datetime.UTC)
+VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.timezone.utc)
+VALID_UNTIL = datetime.datetime(2200, 1, 1, tzinfo=datetime.timezone.utc)
 
 
 def create_self_signed_certificate(file: Path) -> None:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 
 from loscar_core.errors import ConfigError
 
-EARLIEST_PLAUSIBLE_TIME = datetime(2026, 1, 1, tzinfo=UTC)
+EARLIEST_PLAUSIBLE_TIME = datetime(2026, 1, 1, tzinfo=timezone.utc)
 """A time before this code was written. A correct clock cannot be earlier."""
 
 
 def detect_wrong_clock() -> str | None:
     """Return a description of the problem if the system clock is implausibly early, otherwise None."""
-    now = datetime.fromtimestamp(time.time(), UTC)
+    now = datetime.fromtimestamp(time.time(), timezone.utc)
     return f"this machine's clock says {now:%Y-%m-%d}" if now < EARLIEST_PLAUSIBLE_TIME else None
 
 

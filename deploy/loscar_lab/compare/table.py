@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from types import TracebackType
-from typing import IO, Any, NamedTuple, Self
+from typing import IO, Any, NamedTuple
 
 from rich.console import Console
 from rich.status import Status
 from rich.table import Table
+from typing_extensions import Self
 
 from loscar_cli.monitor.progress_table import make_console
 from loscar_lab.compare.comparison import DIVERGED, ComparisonCase, ComparisonRow

@@ -106,7 +106,7 @@ async def measure_echo(
         process.stdin.close()
         try:
             await asyncio.wait_for(process.wait(), EXIT_TIMEOUT_S)
-        except TimeoutError:
+        except asyncio.TimeoutError:
             process.kill()
             await process.wait()
 

@@ -13,8 +13,9 @@ import math
 import statistics
 from collections import deque
 from dataclasses import dataclass, field
-from enum import Enum, StrEnum, auto
+from enum import Enum, auto
 
+from loscar_core.backports import StrEnum
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Heartbeat, Hello, PartialSnapshot, WorkerReport
 from loscar_core.protocol.transfer_sizes import TransferSizes

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from enum import StrEnum
 
+from loscar_core.backports import StrEnum
 from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import DivergedError, JoinUrlRevokedError, LoscarError
 from loscar_core.protocol.config import RunConfig

@@ -139,15 +139,15 @@ async def _fetch_certificate(address: str) -> bytes:
     context.set_alpn_protocols(["h2"])
     host, port = parse_address(address, "server")
     try:
-        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(host, port, ssl=context)
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=context), HANDSHAKE_TIMEOUT_S)
+    except asyncio.TimeoutError:
+        raise ConnectError(f"{address}: no reply in time") from None
     except ssl.SSLError as error:
         raise JoinUrlError(
             f"{address} does not speak TLS, so it is not the join URL's server ({error.reason})"
         ) from None
     except OSError as error:
-        fallback = "no reply in time" if isinstance(error, TimeoutError) else "the connection was closed"
-        raise ConnectError(f"{address}: {describe_os_error(error) or fallback}") from None
+        raise ConnectError(f"{address}: {describe_os_error(error) or 'the connection was closed'}") from None
     certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()
     return certificate

@@ -15,7 +15,7 @@ import re
 import ssl
 import time
 from base64 import urlsafe_b64encode
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
@@ -221,7 +221,9 @@ class JoinUrlIssuer:
         if name in await asyncio.to_thread(self.read_revoked_names):  # A stuck disk must not block the event loop.
             raise revoked_error(name)
         if 0 < expires <= time.time():
-            raise JoinUrlError(f"join URL {name} expired on {datetime.fromtimestamp(expires, UTC):%Y-%m-%d %H:%M} UTC")
+            raise JoinUrlError(
+                f"join URL {name} expired on {datetime.fromtimestamp(expires, timezone.utc):%Y-%m-%d %H:%M} UTC"
+            )
         return True
 
 

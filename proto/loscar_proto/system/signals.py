@@ -6,7 +6,9 @@ import signal
 import time
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Self
+from typing import Any
+
+from typing_extensions import Self
 
 DUPLICATE_SIGNAL_WINDOW_S = 0.05
 """A signal that repeats within this time counts once. `timeout` and `uv run` forward signals that the process has also

@@ -8,7 +8,7 @@ import pty
 import signal
 import subprocess
 import sys
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +38,7 @@ def log_records(process: Process) -> list[dict[str, Any]]:
     records = [json.loads(line) for line in process.err.splitlines()]
     for line in records:
         assert line.keys() >= FIELDS, line
-        assert datetime.fromisoformat(line["time"]).tzinfo == UTC
+        assert datetime.fromisoformat(line["time"]).tzinfo == timezone.utc
     return records
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tomllib
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ import torch
 
 from loscar.tasks import load_task
 from loscar_cli.main import main
+from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_lab.simulator.simulator import SimulationPlan
 from loscar_netem.link_spec import parse_links

@@ -319,7 +319,7 @@ class Connection:
             if retry.num_connections > earlier_connections:
                 retry.restart()
             delay_s = retry.on_failure(cause, target, self.servers)
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
 
     async def _run_stream(self, target: str, welcome_timeout_s: float) -> None:
@@ -394,7 +394,7 @@ class Connection:
         others = [self._probe_position(server) for server in self.servers if server != target]
         try:
             return max(await asyncio.wait_for(asyncio.gather(*others), PROBE_TIMEOUT_S))
-        except (LoscarError, grpc.RpcError, OSError):  # TimeoutError is an OSError.
+        except (LoscarError, grpc.RpcError, OSError, asyncio.TimeoutError):
             return None
 
     async def _probe_position(self, server: str) -> Position:

@@ -216,7 +216,7 @@ class ConnectionRunner:
         self._loop.call_soon_threadsafe(self.connection.leave, reason, detail)
         try:
             self._task.result(CLOSE_TIMEOUT_S)
-        except TimeoutError:
+        except concurrent.futures.TimeoutError:
             log.warning("the connection did not close within %g s", CLOSE_TIMEOUT_S)
             self._task.cancel()
 
