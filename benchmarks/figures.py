@@ -113,9 +113,9 @@ def speedup_sentence() -> str:
     gpt = load("speedup")["speedups"]["gpt"]
     two, four, eight = (format_speedup(statistics.fmean(gpt[fleet])) for fleet in ("1, 1", "four at 1", "eight at 1"))
     return (
-        "In a simulation of a small GPT with the traffic of a 124M-parameter model, at 100 Mbit/s, "
-        "**two machines reach\n"
-        f"the same test loss {two} as fast as one, four machines {four}, and eight machines {eight}**."
+        f"In a simulation with 100 Mbit/s connections, **two machines reach the same test loss {two} as fast as one,\n"
+        f"four machines {four}, and eight machines {eight}**. The simulation trains a GPT with 0.9M parameters,\n"
+        "but makes each transfer take as long as it would for a model with 124M parameters."
     )
 
 

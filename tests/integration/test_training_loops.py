@@ -287,10 +287,12 @@ README = Path(__file__).resolve().parents[2] / "README.md"
 
 
 def run_readme_loop(server: Server, model: nn.Module, name: str, count: int) -> None:
-    """Execute the README's training loop with a loader of `count` batches."""
+    """Execute one epoch of the README's training loop with a loader of `count` batches."""
     text = README.read_text(encoding="utf-8").partition("## Use LOSCAR in your training loop")[2]
     code = text.partition("```python\n")[2].partition("```")[0]
     assert "loscar://..." in code
+    assert "while not session.finished:" in code
+    code = code.replace("while not session.finished:", "for epoch in range(1):")
     tokens = torch.arange(4 * count) % 12
     names = {
         "model": model,

@@ -3,14 +3,15 @@
     import loscar
 
     with loscar.join("loscar://...", model) as session:
-        for x, y in loader:
-            loss = loss_fn(model(x), y)
-            loss.backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            session.step(loss=loss)
-            if session.finished:
-                break
+        while not session.finished:
+            for x, y in loader:
+                loss = loss_fn(model(x), y)
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                session.step(loss=loss)
+                if session.finished:
+                    break
 
 Importing this package is fast. PyTorch and gRPC are imported only when a name that needs them is first used.
 """
