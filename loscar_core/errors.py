@@ -222,7 +222,7 @@ class RejectedError(LoscarError):
     exit_code = 14
     grpc_status = "RESOURCE_EXHAUSTED"
     retriable = True
-    hint = "wait for a member to leave, or raise the server's limit"
+    hint = "wait for a worker to leave, or raise the server's limit"
 
 
 class SupersededError(LoscarError):

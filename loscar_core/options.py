@@ -12,6 +12,10 @@ from typing import Any, TypeVar
 
 from loscar_core.errors import ConfigError
 
+DEFAULT_PORT = 50051
+DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"
+"""Address on which a server listens, and to which clients connect, unless another one is given."""
+
 T = TypeVar("T")
 _KEY = "option"
 

@@ -41,7 +41,6 @@ class DefaultOptionValue(str):
     __slots__ = ()
 
 
-DEFAULT_SERVER = "127.0.0.1:50051"
 DEFAULT_LINK = "rtt=100ms,rate=20mbit"
 _MAX_DURATION_S = 1e9
 FULL_SYNC_FRACTION = 0.05

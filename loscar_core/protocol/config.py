@@ -79,16 +79,16 @@ class RunConfig:
 
     density: float | None = option(
         None,
-        "fraction of the coordinates that each round sends, or auto",
+        "fraction of the weights that each round sends, or auto",
         "P",
         exclusive_minimum=0,
         maximum=1,
         allows_auto=True,
     )
-    coordinates: int | None = option(None, "number of coordinates per round, instead of --density", "K", minimum=1)
+    coordinates: int | None = option(None, "number of weights per round, instead of --density", "K", minimum=1)
     selection: SelectionKind | None = option(
         None,
-        f"how coordinates are selected: auto, {', '.join(kind.value for kind in SelectionKind)}",
+        f"how weights are selected: auto, {', '.join(kind.value for kind in SelectionKind)}",
         "KIND",
         allows_auto=True,
     )

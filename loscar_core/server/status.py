@@ -53,7 +53,7 @@ class MemberStatus:
     """
 
     name: str = status_field("", "Name of the worker, unique in the run.")
-    slot: int = status_field(-1, "Index of the worker in the roster.")
+    slot: int = status_field(-1, "Index of the worker in the run, counted from 0.")
     state: str = status_field(
         "",
         "One of joining, active, suspended, straggler, or quarantined (its updates are discarded as too large).",
@@ -103,7 +103,7 @@ class MemberStatus:
     )
     contributed_ago_s: float | None = status_field(
         None,
-        "Seconds since the worker last sent a bucket of a contribution; null before the first.",
+        "Seconds since the worker last sent any part of a contribution; null before the first.",
         "last contribution",
     )
     contributed: int = status_field(0, "Number of rounds that the worker has contributed to.", "contributed")
@@ -118,7 +118,7 @@ class MemberStatus:
         0, "Number of contributions that missed their round; their progress is sent in a later round."
     )
     done: bool = status_field(False, "Whether the worker has stopped training and is waiting for the run to finish.")
-    merged_round: int = status_field(0, "Last round that the worker has merged into its anchor.")
+    merged_round: int = status_field(0, "Last round that the worker has applied to its copy of the global model.")
     upload_state: str = status_field(
         "none", "State of the contribution to the open round: none (not in the round), pending, arriving or complete."
     )
@@ -169,7 +169,7 @@ class RunStatus:
     run_id: str = status_field("", "ID of the run, 32 hexadecimal digits.")
     run_name: str = status_field("", "Name of the run, or the first digits of its ID if it has no name.")
     end_marker: str = status_field(
-        "", "Marker of the run's end in model files: the run ID, followed by the generation if there is one."
+        "", "Marks the run's final model files: the run ID, and a counter if the run was extended or rolled back."
     )
     phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
     stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")
@@ -190,15 +190,17 @@ class RunStatus:
     epochs: float = status_field(
         0.0, "Epochs completed on the first dataset that is split among the workers; 0 if there is none."
     )
-    num_parameters: int = status_field(0, "Number of model parameters (coordinates); 0 if not known yet.", "parameters")
+    num_parameters: int = status_field(0, "Number of trainable parameters; 0 if not known yet.", "parameters")
     memory_policy: str = status_field(
         "", "Memory policy for the model's size: standard, large or very large; empty before the run has a model."
     )
-    coordinates: int = status_field(0, "Number of coordinates in the open round; 0 if no round is open.", "round size")
+    coordinates: int = status_field(0, "Number of parameters in the open round; 0 if no round is open.", "round size")
     density: float = status_field(
         0.0, "Fraction of the model that the open round covers; 0 if no round is open.", "density"
     )
-    wire_dtype: str = status_field("", "Wire dtype of the open round; empty if no round is open.", "wire dtype")
+    wire_dtype: str = status_field(
+        "", "Dtype in which the open round sends values; empty if no round is open.", "wire dtype"
+    )
     sync_interval_s: float = status_field(
         0.0, "Seconds from the opening of an ordinary round until the workers contribute.", "sync interval"
     )
@@ -212,7 +214,7 @@ class RunStatus:
     )
     bytes_out: int = status_field(0, "Message bytes that this server process sent to workers.", "to workers")
     first_round: int = status_field(0, "First round that this server process committed; 0 if there is none yet.")
-    digest: int = status_field(0, "Digest of the global model.")
+    digest: int = status_field(0, "Checksum of the global model.")
     min_workers: int | None = status_field(None, "Number of workers that round 1 waits for; null if not set.")
     heartbeat_s: float = status_field(2.0, "Seconds between two heartbeats of a worker.")
     protocol_version: int = status_field(0, "Protocol version of the server.")

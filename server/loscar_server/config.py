@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from loscar_core.options import option
+from loscar_core.options import DEFAULT_SERVER, option
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_proto.rpc.auth import ServerSecurity
@@ -42,7 +42,7 @@ class ServerOptions:
         stream_limits: Limits on streams and joins.
     """
 
-    listen: str = option("127.0.0.1:50051", "address to listen on; port 0 picks a free port", "HOST:PORT")
+    listen: str = option(DEFAULT_SERVER, "address to listen on; port 0 picks a free port", "HOST:PORT")
     run_name: str | None = option(None, "name of the run (default: a random ID)", "NAME")
     linger_s: float = option(300.0, "serve the final model for this long after the run ends", "TIME", minimum=0)
     event_log: Path | None = option(None, "append a JSON line for every event and round", "FILE")

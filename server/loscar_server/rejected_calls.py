@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import RejectionStatus
+from loscar_proto.convert.fields import sanitize_text
 
 MAX_ENTRIES = 256
 MAX_NAME_LENGTH = 200
@@ -46,13 +47,13 @@ class RejectionTable:
 
     def record(self, address: str, name: str, error: LoscarError, now: float) -> bool:
         """Count a rejection, and return whether it created a new entry."""
-        key = address, _sanitize(name, MAX_NAME_LENGTH), type(error).__name__
+        key = address, sanitize_text(name, MAX_NAME_LENGTH), type(error).__name__
         entry = self._recent.pop(key, None)
         is_new = entry is None
         if entry is None:
             entry = Rejection(*key)
         self._recent[key] = entry
-        self._add(entry, 1, _sanitize(str(error), MAX_DETAIL_LENGTH), now)
+        self._add(entry, 1, sanitize_text(str(error), MAX_DETAIL_LENGTH), now)
         if len(self._recent) > MAX_ENTRIES:
             oldest = self._recent.pop(next(iter(self._recent)))
             total = self._evicted_by_kind.setdefault(oldest.kind, Rejection("", "", oldest.kind))
@@ -89,7 +90,3 @@ class RejectionTable:
         entry.count += count
         entry.detail = detail
         entry.last_rejected_s = at_s
-
-
-def _sanitize(text: str, max_length: int) -> str:
-    return "".join(char if char.isprintable() else "?" for char in text[:max_length])

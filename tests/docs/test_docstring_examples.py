@@ -64,6 +64,17 @@ def public_objects() -> Iterator[tuple[str, Any]]:
             yield f"loscar.Session.{name}", member
 
 
+def test_public_signatures_have_no_private_parameters() -> None:
+    private = [
+        f"{name}({parameter})"
+        for name, value in public_objects()
+        if inspect.isfunction(value)
+        for parameter in inspect.signature(value).parameters
+        if parameter.startswith("_")
+    ]
+    assert private == []
+
+
 def make_namespace(address: str) -> dict[str, Any]:
     """Return the names that every example may use, except `session`."""
     torch.manual_seed(0)

@@ -19,6 +19,7 @@ from chaos_run.audit_log import AuditLog
 from processes import wait_until
 
 import loscar
+from loscar._join import internal_join_options
 from loscar.tasks.models import mlp
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_netem.link_spec import LinkSpec
@@ -69,7 +70,8 @@ class AuditedWorkers:
             model = self._models[name] = mlp((64, 64, 10))
             model.load_state_dict(self._model.state_dict())
             audit_log = self.audit_logs[name] = AuditLog(self.directory, name, model)
-            return loscar.join(servers[name], model, name=name, _observer=audit_log, **options)
+            with internal_join_options(observer=audit_log):
+                return loscar.join(servers[name], model, name=name, **options)
 
         with ThreadPoolExecutor(len(servers)) as pool:
             self.sessions |= dict(zip(servers, pool.map(join_one, servers), strict=True))

@@ -6,7 +6,9 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import chain, count
 from numbers import Integral, Real
 from pathlib import Path
@@ -49,6 +51,23 @@ _default_names: dict[tuple[str, str], Callable[[], Session | None] | None] = {}
 """Weak references to the sessions with a default name, keyed by servers and name. None while a session is joining."""
 
 _default_names_lock = threading.Lock()
+
+_internal_options: ContextVar[tuple[SyncObserver | None, bytes]] = ContextVar("internal_options", default=(None, b""))
+
+
+@contextmanager
+def internal_join_options(*, observer: SyncObserver | None = None, seen_end_marker: bytes = b"") -> Iterator[None]:
+    """Apply options that are not part of the public API to the calls of `join` that this thread makes in the block.
+
+    Args:
+        observer: Receives the worker's uploads and merges, for example to write an audit log.
+        seen_end_marker: End marker of a finished run whose final model this worker already has.
+    """
+    token = _internal_options.set((observer, seen_end_marker))
+    try:
+        yield
+    finally:
+        _internal_options.reset(token)
 
 
 def default_name() -> str:
@@ -119,8 +138,6 @@ def join(
     project: Callable[[], object] | None = None,
     metadata: Mapping[str, Any] | None = None,
     tune_allocator: bool = False,
-    _observer: SyncObserver | None = None,
-    _seen_end_marker: bytes = b"",
 ) -> Session:
     """Join a run as a worker, and block until the run has started.
 
@@ -217,6 +234,7 @@ def join(
         _check_optimizer(optimizer, model)
     overrides = SyncScheduleOverrides(local_steps, sync_interval_s, overlap_steps)
     make_sync_schedule(overrides, 1, 1.0, None, 0.0)  # Validates the overrides before connecting.
+    observer, seen_end_marker = _internal_options.get()
 
     def join_run(flat_model: FlatModel) -> Session:
         """Join from this process alone. With several ranks, only rank 0 calls this."""
@@ -227,9 +245,9 @@ def join(
 
         secret = os.urandom(16)
         incarnation = make_incarnation_id(secret, os.urandom(16))
-        request = JoinRequest(worker_name, secret, incarnation, slot, run_id, _seen_end_marker)
+        request = JoinRequest(worker_name, secret, incarnation, slot, run_id, seen_end_marker)
         options = [ConnectionOptions(group, security, connect_timeout_s, server_timeout_s) for group in addresses]
-        client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, _observer))
+        client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, observer))
         participant = Participant(client)
         if state_dict is not None:
             participant.load_state_dict(state_dict)

@@ -11,6 +11,7 @@ from loscar_cli import options
 from loscar_cli.strict_json import print_json
 from loscar_cli.tls.clock_check import require_plausible_clock
 from loscar_core.errors import ConfigError
+from loscar_core.options import DEFAULT_PORT
 
 log = logging.getLogger("loscar")
 
@@ -19,7 +20,7 @@ SERVER_START_TIMEOUT_S = 30.0
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "the server's --credentials-dir or --checkpoint-dir (default: the state directory for port 50051)"
+    text = f"the server's --credentials-dir or --checkpoint-dir (default: the state directory for port {DEFAULT_PORT})"
     parser.add_argument("directory", metavar="DIR", nargs="?", type=Path, help=text)
     parser.add_argument("--name", help="name by which the URL can be revoked (default: print the server's own URL)")
     text = "reject new connections with the URL after this time; open ones continue (default: never)"
@@ -41,7 +42,7 @@ def run(args: Namespace) -> int:
         if args.expires is None
         else int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
     )
-    directory = args.directory or default_state_dir(50051)
+    directory = args.directory or default_state_dir(DEFAULT_PORT)
     _wait_for_server(directory)
     issuer = load_join_url_issuer(directory)
     if args.revoke is not None:

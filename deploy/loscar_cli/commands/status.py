@@ -8,11 +8,12 @@ from pathlib import Path
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_core.errors import ConfigError
+from loscar_core.options import DEFAULT_SERVER
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--server", metavar="HOST:PORT", help=f"server address (default: LOSCAR_JOIN, else {options.DEFAULT_SERVER})"
+        "--server", metavar="HOST:PORT", help=f"server address (default: LOSCAR_JOIN, else {DEFAULT_SERVER})"
     )
     parser.add_argument("--watch", action="store_true", help="update the status until the run finishes")
     parser.add_argument("--verbose", action="store_true", help="also show protocol details, such as rounds and latency")

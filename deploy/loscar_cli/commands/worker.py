@@ -20,6 +20,7 @@ from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream
 from loscar_core.errors import ConfigError
+from loscar_core.options import DEFAULT_SERVER
 
 log = logging.getLogger("loscar")
 
@@ -152,7 +153,7 @@ def run_command(args: Namespace) -> int:
         }
         environment |= {
             "GRPC_ENABLE_FORK_SUPPORT": "0",
-            "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", options.DEFAULT_SERVER),
+            "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", DEFAULT_SERVER),
         }
         if (token := options.read_token(args)) is not None:
             environment["LOSCAR_TOKEN"] = token

@@ -55,9 +55,9 @@ def enum_to_pb(member: IntEnum) -> Any:
     return int(member)
 
 
-def sanitize_text(text: str) -> str:
-    """Truncate untrusted text and replace its unprintable characters, including newlines, with `?`."""
-    return "".join(char if char.isprintable() else "?" for char in text[:MAX_TEXT_LENGTH])
+def sanitize_text(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
+    """Truncate untrusted text to `max_length` characters and replace unprintable ones, such as newlines, with `?`."""
+    return "".join(char if char.isprintable() else "?" for char in text[:max_length])
 
 
 def layout_to_pb(layout: Layout) -> pb.Layout:

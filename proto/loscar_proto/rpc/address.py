@@ -11,13 +11,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, PortInUseError
+from loscar_core.options import DEFAULT_SERVER
 from loscar_proto.rpc.join_url import (
     JoinUrl,
     is_join_url,
     read_join_url,
 )
-
-DEFAULT_SERVER = "127.0.0.1:50051"
 
 
 def parse_address(text: str, option: str) -> tuple[str, int]:

@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_cli.tls.join_urls import format_join_help
 from loscar_core.errors import AuthenticationError, ConfigError, JoinUrlError
-from loscar_proto.rpc.address import DEFAULT_SERVER, parse_server, parse_servers
+from loscar_core.options import DEFAULT_SERVER
+from loscar_proto.rpc.address import parse_server, parse_servers
 from loscar_proto.rpc.auth import call_metadata, check_token
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer, compute_fingerprint, sign_token
 

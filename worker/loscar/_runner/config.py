@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
-from loscar_core.options import option
+from loscar_core.options import DEFAULT_SERVER, option
 
 MAX_PROTOCOL_SLOTS = 1 << 32
 """Number of worker indices that the protocol can address. A server's own limit is --max-workers."""
@@ -28,7 +28,7 @@ class WorkerOptions:
 
     servers: str | None = option(
         None,
-        "server addresses, tried in order; separate shards with ; (default: LOSCAR_JOIN, else 127.0.0.1:50051)",
+        f"server addresses, tried in order; separate shards with ; (default: LOSCAR_JOIN, else {DEFAULT_SERVER})",
         "HOST:PORT[,HOST:PORT][;…]",
         name="server",
     )

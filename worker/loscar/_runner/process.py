@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from loscar._join import join
+from loscar._join import internal_join_options, join
 from loscar._runner.checkpoint import (
     StatefulObserver,
     WorkerCheckpointer,
@@ -372,20 +372,19 @@ def _join(
         else:
             writer.write(EvalSnapshot(round_, session.elapsed_s, session.steps, values))
 
-    return join(
-        options.servers,
-        model,
-        **{name: getattr(options, name) for name in JOIN_OPTIONS},
-        run_name=options.run_id.hex(),
-        on_round=on_round if round_callbacks else None,
-        on_evaluation=None if options.evaluation is None else on_evaluation,
-        state_dict=None if saved is None else saved["session"],
-        _seen_end_marker=end_marker,
-        _observer=observer,
-        metadata=parse_metadata(options.metadata),
-        tune_allocator=True,
-        process_group=None,  # tasks do not average gradients over processes
-    )
+    with internal_join_options(observer=observer, seen_end_marker=end_marker):
+        return join(
+            options.servers,
+            model,
+            **{name: getattr(options, name) for name in JOIN_OPTIONS},
+            run_name=options.run_id.hex(),
+            on_round=on_round if round_callbacks else None,
+            on_evaluation=None if options.evaluation is None else on_evaluation,
+            state_dict=None if saved is None else saved["session"],
+            metadata=parse_metadata(options.metadata),
+            tune_allocator=True,
+            process_group=None,  # tasks do not average gradients over processes
+        )
 
 
 def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> BatchIterator:
