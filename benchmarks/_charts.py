@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from loscar_lab.report import plots
+from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -40,6 +41,15 @@ FLEET_LABELS = {
     "1, 0.1": "1 fast + 1 that is 10× slower",
 }
 """The fleets of the speedup benchmark that the documentation shows, by their keys in the result."""
+
+
+def format_speedup(speedup: float) -> str:
+    """Return a speedup with one decimal, and a remark if it is too small to be useful."""
+    if round(speedup, 1) < 1:
+        return f"{speedup:.1f}× (slower)"
+    if speedup < MIN_USEFUL_SPEEDUP:
+        return "no gain"
+    return f"{speedup:.1f}×"
 
 
 def time_to_loss(curve: Curve, level: float) -> float | None:
@@ -72,14 +82,19 @@ def label_axes(axes: Axes, title: str, x_label: str = "Training time (s)") -> No
     axes.legend(loc="upper right")
 
 
-def mark_time_saved(axes: Axes, curve: Curve, baseline: Curve) -> None:
-    """Mark the point at which `curve` reaches the final loss of `baseline`, if it does."""
+def mark_time_saved(
+    axes: Axes, curve: Curve, baseline: Curve, template: str = "Same loss after {:.0f} s\ninstead of {:.0f} s"
+) -> None:
+    """Mark the point at which `curve` reaches the final loss of `baseline`, if it does.
+
+    `template` formats the times of `curve` and `baseline` in seconds.
+    """
     end_s, level = baseline[-1]
     reached_s = time_to_loss(curve, level)
     if reached_s is None:
         return
     axes.plot([reached_s, end_s], [level, level], "o-", color="black", linewidth=0.8, zorder=4)
-    text = f"Same loss after {reached_s:.0f} s\ninstead of {end_s:.0f} s"
+    text = template.format(reached_s, end_s)
     axes.annotate(text, (reached_s, level), (-8, -4), textcoords="offset points", ha="right", va="top")
 
 
@@ -87,21 +102,28 @@ def speedup(result: Result) -> Figure:
     """Draw the GPT's speedups as bars, averaged over the seeds."""
     measured = result["speedups"]["gpt"]
     fleets = [fleet for fleet in FLEET_LABELS if measured[fleet]]
-    figure = plots.new_figure(2.7)
+    figure = plots.new_figure(2.9)
     axes = figure.subplots()
     for row, fleet in enumerate(fleets):
         values = measured[fleet]
         mean = statistics.fmean(values)
         axes.barh(row, mean, 0.65, color=plots.BLUE)
-        axes.annotate(f"{mean:.1f}×", (mean, row), (4, 0), textcoords="offset points", va="center", fontweight="bold")
+        label = format_speedup(mean)
+        axes.annotate(label, (mean, row), (4, 0), textcoords="offset points", va="center", fontweight="bold")
     axes.barh(len(fleets), 1, 0.65, color=GRAY)
-    axes.annotate("baseline", (1, len(fleets)), (4, 0), textcoords="offset points", va="center")
     axes.axvline(1, color=GRAY, linewidth=1, linestyle="--")
-    axes.set_yticks(range(len(fleets) + 1), [*(FLEET_LABELS[fleet] for fleet in fleets), "Single fast machine"])
+    axes.set_yticks(
+        range(len(fleets) + 1), [*(FLEET_LABELS[fleet] for fleet in fleets), "Single fast machine (baseline)"]
+    )
     axes.invert_yaxis()
     axes.margins(x=0.1)
     axes.grid(False)
-    axes.set_title("LOSCAR gains most from machines of similar speed", loc="left", fontsize=10, fontweight="bold")
+    axes.set_title(
+        "Simulated training of a small GPT (124M-parameter traffic):\nmachines of similar speed gain most",
+        loc="left",
+        fontsize=10,
+        fontweight="bold",
+    )
     axes.set_xlabel("Speedup to the same test loss (×, higher is better)")
     return figure
 
@@ -128,7 +150,7 @@ def race(result: Result) -> Figure:
             plot_curve(axes, curves[name], style)
     if "loscar" in curves and "alone" in curves:
         mark_time_saved(axes, curves["loscar"], curves["alone"])
-    label_axes(axes, "LOSCAR and other systems on four machines")
+    label_axes(axes, "Small GPT on four emulated machines: LOSCAR and other systems")
     return figure
 
 
@@ -150,7 +172,8 @@ def real_sizes(result: Result) -> Figure:
     if curves["alone"]:
         mark_time_saved(axes, curves["agreement"], curves["alone"])
     settings = result["settings"]
-    label_axes(axes, f"{settings['machines']} machines with the traffic of {settings['params'] / 1e6:.0f}M parameters")
+    traffic = f"the traffic of {settings['params'] / 1e6:.0f}M parameters"
+    label_axes(axes, f"Small GPT with {traffic} on {settings['machines']} simulated machines")
     return figure
 
 
@@ -167,7 +190,7 @@ def gain(result: Result) -> Figure:
     if alone:
         plot_curve(axes, alone, SINGLE_MACHINE)
         mark_time_saved(axes, together, alone)
-    label_axes(axes, f"{settings['workers']} workers and a single machine")
+    label_axes(axes, f"Small GPT on {settings['workers']} emulated machines and on a single machine")
     return figure
 
 

@@ -17,8 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from benchmarks._bench import RESULTS, ROOT
-from benchmarks._charts import FLEET_LABELS, time_to_loss
-from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
+from benchmarks._charts import FLEET_LABELS, format_speedup, time_to_loss
 
 CANDIDATES = ("README.md", "benchmarks/*.md", "docs/**/*.md", "tests/*.md")
 PAGES = sorted(
@@ -97,15 +96,6 @@ def basics() -> str:
 def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     lines = [headings, ["---"] * len(headings), *rows]
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
-
-
-def format_speedup(speedup: float) -> str:
-    """Return a speedup with one decimal, and a remark if it is too small to be useful."""
-    if round(speedup, 1) < 1:
-        return f"{speedup:.1f}× (slower)"
-    if speedup < MIN_USEFUL_SPEEDUP:
-        return "no gain"
-    return f"{speedup:.1f}×"
 
 
 def speedup_sentence() -> str:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from benchmarks import _bench, _charts, figures
-from benchmarks.papers.paper import FIGURES, HEADINGS, MERGES
+from benchmarks.papers.paper import FIGURES, MERGES
 from loscar_cli.run_dir.reader import RecordedRun, load_run
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, rounds_to_cover_model, select
 from loscar_lab.report import plots
@@ -35,12 +35,15 @@ COMMON_OPTIONS = ["--task", "digits", "--workers", "4", "--slowdown", "1,1,1,2",
 SLOW_WORKER = "w3"
 BLOCKING = ["--local-steps", "25", "--overlap-steps", "0"]
 """A blocking run with as many steps per round as a fast worker takes in 250 ms."""
+OVERLAPPED = ["--sync-interval", "250ms"]
+"""The same time for local steps as in `BLOCKING`. A tuned interval can fall to zero, and overwriting then keeps no step."""
 
 TIMELINE_LINK = "rtt=400ms,rate=2mbit"
 WINDOW_S = 1.7, 7.3
 LOSSES_LINK = "rtt=200ms,rate=1mbit"
 DENSITIES = ("1", "0.05")
 LOSSES_S = 15
+MERGE_LABELS = ("LOSCAR", "Overwriting merge", "Blocking")
 DENSITY = 0.05
 NUM_SHOWN = 60
 
@@ -59,17 +62,24 @@ def run(directory: Path, label: str, *flags: str) -> RecordedRun:
 def timeline(scratch: Path) -> Figure:
     common = ["--link", TIMELINE_LINK, "--density", "0.05", "--duration", "8s"]
     return draw_timeline(
-        run(scratch / "overlapped", "LOSCAR", *common), run(scratch / "blocking", "blocking", *common, *BLOCKING)
+        run(scratch / "overlapped", "LOSCAR", *common), run(scratch / "blocking", "Blocking", *common, *BLOCKING)
     )
+
+
+def waiting_fraction(lines: list[dict[str, Any]]) -> float:
+    """Return the fraction of the plotted time window that a worker spent waiting, given its log of rounds."""
+    first_s, last_s = WINDOW_S
+    waits = [(start, end) for kind, start, end, _ in training_spans(lines) if kind == "wait"]
+    return sum(max(0.0, min(end, last_s) - max(start, first_s)) for start, end in waits) / (last_s - first_s)
 
 
 def draw_timeline(*runs: RecordedRun) -> Figure:
     """Plot each worker's training thread over a few seconds, with its contributions in flight above it."""
     styles: dict[str, dict[str, Any]] = {
-        "compute": {"color": plots.SKY, "label": "computing"},
-        "wait": {"facecolor": "white", "edgecolor": plots.VERMILLION, "hatch": "/////", "label": "waiting"},
+        "compute": {"color": plots.SKY, "label": "Computing"},
+        "wait": {"facecolor": "white", "edgecolor": plots.VERMILLION, "hatch": "/////", "label": "Waiting"},
     }
-    flight = {"color": plots.ORANGE, "label": "contribution or aggregate in flight"}
+    flight = {"color": plots.ORANGE, "label": "Data in flight"}
     figure = plots.new_figure(0.75 + sum(0.55 + 0.42 * len(run.rounds) for run in runs))
     panels = figure.subplots(len(runs), 1, sharex=True)
     for run_data, axes in zip(runs, panels, strict=True):
@@ -80,33 +90,40 @@ def draw_timeline(*runs: RecordedRun) -> Figure:
             spans = [(start, end - start) for _, start, end, _ in in_flight_spans(lines)]
             axes.broken_barh(spans, (-row + 0.12, 0.17), linewidth=0.6, **flight)
             merges = [line["merged_s"] for line in lines]
-            axes.plot(merges, [-row - 0.12] * len(merges), "|k", markersize=11, markeredgewidth=1.8, label="merge")
-        idle = max(w.idle_fraction or 0.0 for w in run_data.workers())
+            axes.plot(merges, [-row - 0.12] * len(merges), "|k", markersize=11, markeredgewidth=1.8, label="Merge")
+        idle = max(waiting_fraction(lines) for lines in run_data.rounds.values())
         axes.set_yticks([-i for i in range(len(run_data.rounds))], list(run_data.rounds))
-        summary = "no worker waits" if idle < 0.001 else f"waiting takes up to {idle:.1%} of a worker's run"
-        axes.set_title(f"{run_data.label}: {summary}", loc="left")
+        summary = "no worker waits" if idle < 0.001 else f"workers wait for up to {idle:.0%} of the time"
+        axes.set_title(f"{run_data.label}: {summary}", loc="left", fontsize=10, fontweight="bold")
         axes.grid(False, axis="y")
         axes.spines["left"].set_visible(False)
     panels[-1].set_xlim(*WINDOW_S)
-    panels[-1].set_xlabel("run time / s")
+    panels[-1].set_xlabel("Training time (s)")
     plots.legend_above(figure)
     return figure
 
 
 def losses(scratch: Path) -> Figure:
+    """Plot the test loss of three ways to merge, and mark when LOSCAR reaches the blocking run's final loss."""
     variants = {
-        "LOSCAR: overlapped, delay-corrected": [],
-        "overlapped, overwriting": ["--merge", "overwrite"],
-        "blocking": BLOCKING,
+        "LOSCAR": (OVERLAPPED, _charts.LOSCAR),
+        "Overwriting merge": ([*OVERLAPPED, "--merge", "overwrite"], plots.style(1) | {"marker": "", "zorder": 4}),
+        "Blocking": (BLOCKING, plots.style(2) | {"marker": ""}),
     }
-    series: dict[str, list[plots.Series]] = {}
-    for density in DENSITIES:
-        for number, (label, flags) in enumerate(variants.items()):
-            common = ["--link", LOSSES_LINK, "--density", density, "--duration", f"{LOSSES_S}s"]
-            run_data = run(scratch / f"{density}-{number}", label, *common, "--eval-every", "1", *flags)
-            series.setdefault(f"density {density}", []).append((label, run_data, number))
-    figure = plots.loss_figure(series, "seconds", None)
-    assert figure is not None
+    figure = plots.new_figure(3.3)
+    panels = figure.subplots(1, len(DENSITIES), sharey=True)
+    for density, axes in zip(DENSITIES, panels, strict=True):
+        common = ["--link", LOSSES_LINK, "--density", density, "--duration", f"{LOSSES_S}s", "--eval-every", "1"]
+        curves: dict[str, _charts.Curve] = {}
+        for number, (label, (flags, style)) in enumerate(variants.items()):
+            evaluations = run(scratch / f"{density}-{number}", label, *common, *flags).evaluations
+            curves[label] = [(e["elapsed_s"], e["loss"]) for e in evaluations if e["elapsed_s"] <= LOSSES_S]
+            _charts.plot_curve(axes, curves[label], style, label=label)
+        _charts.mark_time_saved(axes, curves["LOSCAR"], curves["Blocking"], "Same loss\nafter {:.0f} s,\nnot {:.0f} s")
+        plots.loss_axis(axes, [loss for curve in curves.values() for _, loss in curve], "")
+        _charts.label_axes(axes, f"Digits, {float(density):.0%} of the weights per round")
+        axes.set_xlim(left=0)
+        axes.label_outer()
     return figure
 
 
@@ -143,7 +160,7 @@ def paper(_: Path) -> Figure:
     figure = plots.new_figure(3.2)
     panels = figure.subplots(1, 2, sharey=True)
     for setting, axes in zip((FIGURES["main"][0], FIGURES["delay"][1]), panels, strict=True):
-        for number, (variant, label) in enumerate(zip(MERGES[::-1], HEADINGS[4:1:-1], strict=True)):
+        for number, (variant, label) in enumerate(zip(MERGES[::-1], MERGE_LABELS, strict=True)):
             losses = measured[str(setting)][variant][1:]
             axes.plot(range(1, len(losses) + 1), losses, label=label, **{**plots.style(number), "marker": ""})
             shown = [
@@ -152,7 +169,7 @@ def paper(_: Path) -> Figure:
                 if metric == "loss"
             ]
             axes.plot(*zip(*shown, strict=True), "o", color=plots.style(number)["color"])
-        axes.plot([], [], "ok", label="the paper's values")
+        axes.plot([], [], "ok", label="The paper's values")
         axes.set_title(f"a9a with {setting}", loc="left", fontsize=10, fontweight="bold")
         axes.set_xscale("log")
         axes.set_xticks([1, 2, 5, 10, 20], ["1", "2", "5", "10", "20"])
