@@ -36,7 +36,7 @@ SLOW_WORKER = "w3"
 BLOCKING = ["--local-steps", "25", "--overlap-steps", "0"]
 """A blocking run with as many steps per round as a fast worker takes in 250 ms."""
 OVERLAPPED = ["--sync-interval", "250ms"]
-"""The same time for local steps as in `BLOCKING`. A tuned interval can fall to zero, and overwriting then keeps no step."""
+"""As much time for local steps as in `BLOCKING`. A tuned interval can fall to zero, so overwriting keeps no step."""
 
 TIMELINE_LINK = "rtt=400ms,rate=2mbit"
 WINDOW_S = 1.7, 7.3
