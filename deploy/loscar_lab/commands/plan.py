@@ -36,7 +36,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_dataclass_options(parser.add_argument_group("fixed settings"), RunConfig, *CONFIG_OPTIONS)
     command_group = parser.add_argument_group("values for the printed commands")
     command_group.add_argument("--server", metavar="HOST:PORT", default="0.0.0.0:50051", help="address of the server")
-    command_group.add_argument("--task", default="package.module:factory", help="task that the workers will train")
+    command_group.add_argument("--task", default="digits", help="task that the workers will train")
 
 
 def read_scenario(args: Namespace) -> ClusterScenario:

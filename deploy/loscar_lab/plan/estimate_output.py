@@ -25,6 +25,12 @@ JOIN_URL_PLACEHOLDER = "JOIN_URL"
 _MAX_LISTED_WORKERS = 3
 _MAX_COMMAND_WIDTH = 110
 """Maximum line length of a printed command, unless the terminal is narrower."""
+_TRAINING_LOOP = """\
+import loscar
+
+with loscar.join("{address}", model) as session:
+    while not session.finished:
+        session.step(loss=train_step())"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +60,7 @@ def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[s
     """Return the commands that start the planned run.
 
     The keys are `server`, `workers` (a list with one command per worker), `try` (an emulation on one machine) and
-    `loop` (the line of Python that replaces the worker command in a custom training loop).
+    `loop` (the Python code that replaces the worker command in a custom training loop).
     """
     timeout_s = round_timeout_s(plan)
     options = to_arguments(to_settings(plan.scenario.config))
@@ -74,7 +80,7 @@ def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[s
     return {
         "server": shlex.join(server),
         "workers": [shlex.join(w) for w in slots],
-        "loop": f'with loscar.join("{connect[1]}", model) as session:',
+        "loop": _TRAINING_LOOP.format(address=connect[1]),
         "try": shlex.join(local_run),
     }
 
@@ -145,9 +151,8 @@ def print_plan(plan: RunEstimate, command_options: CommandOptions, console: Cons
         print_text(f"    # and so on, to --name w{len(workers) - 1} --slot {len(workers) - 1}")
     if JOIN_URL_PLACEHOLDER in workers[0]:
         print_text(f"\n{JOIN_URL_PLACEHOLDER} is the URL loscar://… that the server prints.")
-    print_text(
-        f"\nTo use your own training loop, which calls session.step(loss) after each step:\n\n    {lines['loop']}"
-    )
+    print_text("\nTo use your own model, where train_step() takes one optimizer step and returns the loss:\n")
+    print_text(textwrap.indent(lines["loop"], "    "))
 
 
 def _wrap_command(line: str, width: int) -> str:

@@ -14,7 +14,7 @@ from paths import ROOT
 
 from benchmarks import figures
 from benchmarks.speedup import speedup
-from loscar.tasks import load_task
+from loscar.tasks import load_task, task_names
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import WireDtype, encode
@@ -246,13 +246,21 @@ def test_json_output_and_commands_match_plan(capsys: pytest.CaptureFixture[str])
     assert [w.slot for w in workers] == [str(i) for i in range(8)]
     for worker in workers:
         assert (worker.server, worker.task, worker.num_partitions) == ("JOIN_URL", "my_task:make", "8")
-    assert lines["loop"] == 'with loscar.join("JOIN_URL", model) as session:'
+    assert 'with loscar.join("JOIN_URL", model) as session:' in lines["loop"].splitlines()
 
     assert plan["server_bytes_in_per_day"] == pytest.approx(sum(plan["worker_bytes_up_per_day"]))
     assert plan["server_bytes_out_per_day"] == pytest.approx(sum(plan["worker_bytes_down_per_day"]))
     per_day = plan["round_wire_bytes_up"] * 86_400 / plan["round_seconds"]
     assert 0 < plan["worker_bytes_up_per_day"][0] - per_day < 1e7  # heartbeats
     assert len(plan["idle_fraction"]) == len(plan["overlap_steps"]) == 8
+
+
+def test_default_commands_name_a_builtin_task_and_a_complete_loop(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*MODEL, "--json"]) == 0
+    commands = json.loads(capsys.readouterr().out)["commands"]
+    for line in (commands["try"], *commands["workers"]):
+        assert build_parser().parse_args(shlex.split(line)[1:]).task in task_names()
+    compile(commands["loop"], "loop", "exec")
 
 
 def test_heartbeat_traffic_matches_full_report_size() -> None:
