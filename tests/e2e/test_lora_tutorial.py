@@ -35,11 +35,12 @@ def test_documented_steps_produce_a_model_that_generates_text(processes: Process
     (tmp_path / "talk.py").write_text(talk, encoding="utf-8")
     (tmp_path / "letters.txt").write_text("Dear neighbour, your cat has eaten my fish again.\n" * 200, encoding="utf-8")
     text = " ".join(PAGE.read_text(encoding="utf-8").replace("\\\n", " ").split())
-    shown = re.search(r"\$ (loscar server .*?) ```", text)
-    assert shown is not None
     port = free_address().rpartition(":")[2]
-    line = shown[1].replace("50051", f"{port} --advertise 127.0.0.1").replace("--dashboard 0.0.0.0:8080", "")
-    server = processes.shell(line, cwd=tmp_path)
+    first_run, second_run = (
+        line.replace("50051", f"{port} --advertise 127.0.0.1").replace("--dashboard 0.0.0.0:8080", "")
+        for line in re.findall(r"\$ (loscar server .*?) ```", text)
+    )
+    server = processes.shell(first_run, cwd=tmp_path)
     server.wait_for_output("To create or revoke join URLs")
     join_url = re.search(r"loscar://\S+", server.out)
     assert join_url is not None
@@ -63,3 +64,22 @@ def test_documented_steps_produce_a_model_that_generates_text(processes: Process
     generation = processes.python("talk.py", cwd=tmp_path)
     assert generation.wait(WORKER_S) == 0, generation.err
     assert generation.out.startswith("Dear neighbour,")
+
+    server.signal(signal.SIGINT)
+    assert server.wait() == 0, server.err
+    (delete_pattern,) = re.findall(r"\$ rm (\S+)", text)
+    for checkpoint in tmp_path.glob(delete_pattern):
+        checkpoint.unlink()
+    processes.shell(second_run, cwd=tmp_path).wait_for_output("To create or revoke join URLs")
+    status = processes.loscar("status", cwd=tmp_path, LOSCAR_JOIN=join_url[0])
+    assert status.wait() == 0, status.err
+    assert "lora-2" in status.out
+
+
+def test_tutorial_does_not_reuse_the_checkpoint_directory_of_the_readme() -> None:
+    """A reader follows both pages in one clone, and a server rejects the checkpoints of another run."""
+    in_readme, in_tutorial = (
+        set(re.findall(r"--checkpoint-dir (\S+)", page.read_text(encoding="utf-8")))
+        for page in (ROOT / "README.md", PAGE)
+    )
+    assert in_readme.isdisjoint(in_tutorial)
