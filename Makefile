@@ -14,6 +14,8 @@ INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constra
 PROTO_TOOLS := grpcio-tools==1.72.1
 PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
+PYTHON310 ?= python3.10
+VENV310 := .venv-python310
 GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
@@ -23,7 +25,7 @@ COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose 
 up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: speedup release run test test-integrations test-deployment test-slow test-all test-long test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types proto clean
+.PHONY: speedup release run test test-integrations test-deployment test-slow test-all test-long test-python310 test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types proto clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
@@ -51,6 +53,15 @@ test-all: test test-slow compose-test
 test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp
 	$(BIN)/python -m pytest -m long $(ARGS)
 	$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py $(ARGS)
+
+# The worker's tests on Python 3.10, and a run with workers of both versions. PYTHON must be 3.11 or newer.
+test-python310: $(VENV)/test.stamp
+	$(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/test.stamp
+	$(VENV310)/bin/python -m pytest --numprocesses $(JOBS) -m "not slow and not long" tests/unit/worker tests/unit/proto \
+		tests/integration/test_join.py tests/integration/test_session.py $(ARGS)
+	$(VENV310)/bin/python -m pytest tests/integration/test_attach.py tests/e2e/test_recovery.py \
+		-k "unmodified_scripts_join or exit_handler_knows or server_crash_loses" $(ARGS)
+	$(BIN)/python -m pytest tests/e2e/test_python310.py $(ARGS)
 
 # Tests and a benchmark that need a GPU. For a machine without a network see tests/gpu/pack.sh.
 test-gpu: $(VENV)/dev.stamp
@@ -130,6 +141,7 @@ claims: $(VENV)/dev.stamp
 	status=0; for script in benchmarks/papers/[a-z]*.py; do $(BIN)/python $$script || status=1; done; exit $$status
 
 lint: $(VENV)/test.stamp
+	@$(BIN)/python -c 'import sys; sys.exit("the checks and the full test suite need Python 3.11 or newer" if sys.version_info < (3, 11) else 0)'
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache --no-logo
@@ -141,7 +153,7 @@ proto: $(PROTO_VENV)/stamp
 	$(PROTO_VENV)/bin/python proto/generate.py $(GENERATED)
 
 $(VENV)/bin/python:
-	$(PYTHON) -c 'import sys; sys.exit("loscar needs Python 3.11 or newer, this is " + sys.version.split()[0] if sys.version_info < (3, 11) else 0)'
+	$(PYTHON) -c 'import sys; sys.exit("loscar needs Python 3.10 or newer, this is " + sys.version.split()[0] if sys.version_info < (3, 10) else 0)'
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/worker.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
@@ -187,4 +199,4 @@ $(LIBRARIES)/stamp: pyproject.toml constraints.txt examples/libraries/requiremen
 	touch $@
 
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(VENV310) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

@@ -15,7 +15,12 @@ if TYPE_CHECKING:
 
     class StrEnum(str, Enum): ...
 
-    tomllib: Any
+    class tomllib:
+        class TOMLDecodeError(ValueError): ...
+
+        @staticmethod
+        def loads(text: str) -> dict[str, Any]: ...
+
 elif sys.version_info >= (3, 11):
     from enum import StrEnum
 

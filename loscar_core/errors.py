@@ -38,7 +38,7 @@ class LoscarError(Exception):
         return self
 
     @property
-    def __notes__(self) -> list[str]:  # type: ignore[override]
+    def __notes__(self) -> list[str]:
         """The hint, which Python shows below a traceback."""
         return [self.hint]
 

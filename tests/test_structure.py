@@ -5,6 +5,7 @@ The import rules between packages are in `pyproject.toml`.
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import hashlib
 import importlib
@@ -68,6 +69,23 @@ def test_constants_of_other_modules_are_not_patched() -> None:
         assert replaced <= allowed, path
         patched |= replaced
     assert patched == allowed, "some exceptions are no longer needed"
+
+
+def test_timeouts_of_asyncio_and_futures_are_not_caught_as_the_builtin_error() -> None:
+    """On Python 3.10, the three classes named `TimeoutError` are unrelated, which neither ruff nor mypy notices."""
+    for path in (path for package in PACKAGES for path in modules(package)):
+        source = path.read_text(encoding="utf-8")
+        if "TimeoutError" not in source or not re.search(r"^\s*(import|from) (asyncio|concurrent)", source, re.M):
+            continue
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.ExceptHandler) and node.type is not None:
+                caught = ast.unparse(node.type)
+            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("suppress", "isinstance")):
+                caught = ast.unparse(node)
+            else:
+                continue
+            if "TimeoutError" in caught:
+                assert ".TimeoutError" in caught, f"{path}:{node.lineno}: name the module of this TimeoutError"
 
 
 def test_repository_layout() -> None:

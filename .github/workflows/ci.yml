@@ -9,12 +9,24 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 25
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - python: "3.11"
+            make-arguments: ""
+          - python: "3.10"
+            make-arguments: test-python310 TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
+    name: Python ${{ matrix.python }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          # The last version becomes `python3`. The job for 3.10 needs both, because it trains with both in one run.
+          python-version: |
+            ${{ matrix.python }}
+            3.11
           cache: pip
           cache-dependency-path: constraints.txt
       # The container tests kill processes and drop packets, which requires root.
-      - run: sudo env "PATH=$PATH" bash .ci/run
+      - run: sudo env "PATH=$PATH" bash .ci/run ${{ matrix.make-arguments }}

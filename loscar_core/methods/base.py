@@ -10,7 +10,7 @@ from __future__ import annotations
 import typing
 from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields
-from enum import Enum, EnumType
+from enum import Enum, EnumMeta
 from types import NoneType, UnionType
 from typing import Any, ClassVar
 from urllib.parse import quote, unquote
@@ -215,7 +215,7 @@ def _parse_value(annotation: Any, text: str) -> Any:
             raise ValueError("must be true or false")
         return _BOOLEANS[text.lower()]
     is_literal = typing.get_origin(annotation) is typing.Literal
-    if is_literal or isinstance(annotation, EnumType):
+    if is_literal or isinstance(annotation, EnumMeta):
         choices = {unquote(_format_value(choice)): choice for choice in (arguments if is_literal else annotation)}
         if unquote(text) not in choices:
             raise ValueError(f"must be one of {', '.join(choices)}")

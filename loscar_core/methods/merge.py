@@ -55,7 +55,8 @@ class Merge:
         Raises:
             ValueError: If the shapes of `live` and `values` cannot be broadcast together.
         """
-        return live * np.float32(self.keep) + self.values
+        merged: Floats = live * np.float32(self.keep) + self.values
+        return merged
 
 
 class MergeKind(StrEnum):

@@ -50,7 +50,7 @@ def state_checksum(vector: Floats, buffers: Floats) -> int:
 
 def read_only_view(values: Floats) -> Floats:
     """Return a read-only view of `values`."""
-    view = values.view()
+    view: Floats = values.view()
     view.flags.writeable = False
     return view
 

@@ -90,4 +90,5 @@ def average_buffers(
     unchanged_weight = np.where(is_finite, np.maximum(np.float32(total_weight) - changed_weight, 0), np.float32(0))
     total += unchanged_weight * np.where(is_finite, previous, np.float32(0))
     mean: Floats = previous.copy()
-    return np.divide(total, changed_weight + unchanged_weight, out=mean, where=changed_weight > 0)
+    np.divide(total, changed_weight + unchanged_weight, out=mean, where=changed_weight > 0)
+    return mean

@@ -89,7 +89,8 @@ def _nth_largest(magnitudes: NDArray[np.uint32], count: int) -> np.uint32:
     bucket = magnitudes[magnitudes >> np.uint32(16) == upper]
     bucket &= np.uint32(0xFFFF)
     lower, _ = _nth_largest_in_histogram(_histogram(bucket, 0), rank)
-    return np.uint32(upper << 16 | lower)
+    threshold: np.uint32 = np.uint32(upper << 16 | lower)
+    return threshold
 
 
 def _histogram(values: NDArray[np.uint32], shift: int) -> NDArray[np.int64]:

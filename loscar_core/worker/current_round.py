@@ -315,7 +315,7 @@ class WorkerRound:
         """Return a copy of the buffers `previous` with this round's changes, or None if the round changed no buffer."""
         if not self._new_buffers:
             return None
-        after = previous.copy()
+        after: Floats = previous.copy()
         for index, values in self._new_buffers.items():
             after[self.buckets[index].start : self.buckets[index].stop] = values
         return after

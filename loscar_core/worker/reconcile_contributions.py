@@ -156,7 +156,7 @@ def _uncovered_values(record: ContributionRecord, anchor: Anchor, seed: int, res
     plans = anchor.history.plans_since(record.async_applied, residual_lost_round)
     if plans is None:
         return None
-    values = record.sent.copy()
+    values: Floats = record.sent.copy()
     for plan in plans:
         covered = plan.indexer(seed, anchor.vector.size)
         if isinstance(covered, slice):

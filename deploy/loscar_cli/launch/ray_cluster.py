@@ -405,7 +405,7 @@ def ray_connection(options: RayOptions) -> Iterator[None]:
     try:
         init_options = {} if working_dir is None else {"runtime_env": {"working_dir": str(working_dir)}}
         ray.init(address, log_to_driver=False, logging_level="CRITICAL", **init_options)
-    except (ConnectionError, TimeoutError) as error:
+    except (ConnectionError, TimeoutError, asyncio.TimeoutError) as error:
         raise ConnectError(f"--ray-address {address}: no Ray cluster: {first_line(error)}") from None
     except (RuntimeError, ValueError, ray.exceptions.RayError) as error:
         raise ConfigError(f"--ray-address {address}: {first_line(error)}") from None

@@ -15,8 +15,7 @@ from loscar_cli.extras import require_package
 from loscar_proto.rpc.address import format_address, make_listen_error, parse_address
 
 if TYPE_CHECKING:
-    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
-
+    from _typeshed.wsgi import StartResponse, WSGIApplication, WSGIEnvironment
     from prometheus_client import CollectorRegistry
     from prometheus_client.registry import Collector
 

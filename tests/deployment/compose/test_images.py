@@ -36,8 +36,8 @@ def normalized(name: str) -> str:
 def test_installed_packages_match_the_constraints(image: str) -> None:
     pinned = {}
     for line in (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines():
-        if "==" in line:
-            name, _, version = line.partition("==")
+        if "==" in line and "python_version < '3.11'" not in line:
+            name, _, version = line.partition(";")[0].partition("==")
             pinned[normalized(name)] = version
     status, text = run(image, "-c", VERSIONS, options=("--entrypoint", "/opt/loscar/bin/python"))
     assert status == 0, text
