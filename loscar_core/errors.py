@@ -6,6 +6,8 @@ from typing import ClassVar
 
 from typing_extensions import Self
 
+import loscar_core.backports  # noqa: F401  Python 3.10 needs it to show `__notes__`.
+
 
 class LoscarError(Exception):
     """Base class of all LOSCAR errors. `str(error)` is one line that says what happened.
