@@ -152,7 +152,7 @@ class RunFinishedError(RunMismatchError):
 
     hint = (
         "stop that server and start one for the new run, or connect to the new run's address; `loscar fetch` saves "
-        "the finished run's model"
+        "the finished run's model; with --min-workers N, a server waits for N workers before it starts"
     )
 
 

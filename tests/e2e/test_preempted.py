@@ -187,6 +187,7 @@ def test_corrupt_or_mismatched_checkpoint_is_rejected(processes: Processes, tmp_
         while session.round == 0:  # Before its first round, the worker could still join another run.
             session.step()
         WorkerCheckpointer(path, 60.0, session, optimizer, batches).save()
+        session.close()
     assert not list(tmp_path.glob("*.part"))
     assert path.stat().st_mode & 0o077 == 0, "the file contains the worker's secret"
     data, intact = path.read_bytes(), load_worker_checkpoint(path)

@@ -307,7 +307,7 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
     lightning_trainer(lightning, tmp_path, callback, Watch(), max_steps=4).fit(module, DataLoader(Samples(), 4))
     assert losses == pytest.approx(seen[ACCUMULATE - 1 :: ACCUMULATE])
     assert len(losses) == 4
-    assert departures(server, "lightning") == [("left", "")]
+    assert departures(server, "lightning") == [("finished", "")]
 
 
 def test_lightning_reports_an_exception_to_the_server(processes: Processes, lightning: Any, tmp_path: Path) -> None:
@@ -339,8 +339,10 @@ def test_lightning_checkpoint_resumes_the_worker(processes: Processes, lightning
     module = lightning_net(lightning)
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", every_n_train_steps=5, filename="fifth")
     callback = LoscarCallback(server.address, name="returning", slot=3)
-    trainer = lightning_trainer(lightning, tmp_path, callback, saver, max_steps=5, enable_checkpointing=True)
-    trainer.fit(module, DataLoader(Samples(), 4))
+    trainer = lightning_trainer(lightning, tmp_path, callback, saver, max_steps=12, enable_checkpointing=True)
+    module.inner.fails_at = 6 * ACCUMULATE
+    with pytest.raises(ArithmeticError):
+        trainer.fit(module, DataLoader(Samples(), 4))
     saved = torch.load(tmp_path / "saved" / "fifth.ckpt", weights_only=True)["callbacks"]["LoscarCallback"]
 
     resumed = lightning_net(lightning, seed=5)
@@ -352,7 +354,7 @@ def test_lightning_checkpoint_resumes_the_worker(processes: Processes, lightning
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
     assert session.contributions["included"] > included_count(saved)
     assert resumed.optimizer_steps == 7
-    assert [reason for reason, _ in departures(server, "returning", 2)] == ["left", "left"]
+    assert [reason for reason, _ in departures(server, "returning", 2)] == ["failed", "finished"]
 
 
 def test_lightning_trainer_with_fsdp_is_rejected(lightning: Any) -> None:
@@ -539,7 +541,7 @@ def test_huggingface_reports_an_exception_to_the_server(processes: Processes, hu
     assert left_open.connected
     huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=2).train()
     assert callback.session is not left_open
-    assert [reason for reason, _ in departures(server, "outside", 2)] == ["left", "left"]
+    assert [reason for reason, _ in departures(server, "outside", 2)] == ["left", "finished"]
 
 
 def test_huggingface_checkpoint_resumes_the_worker(
@@ -565,9 +567,14 @@ def test_huggingface_checkpoint_resumes_the_worker(
         result.train_dataset = Tokens()
         return result
 
+    class FailsAfterSaving(LoscarCallback):
+        def on_save(self, *args: Any, **kwargs: Any) -> None:
+            super().on_save(*args, **kwargs)
+            raise ArithmeticError
+
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
-    with LoscarCallback(server.address, name="returning", slot=3) as callback:
-        trainer(callback, 5).train()
+    with pytest.raises(ArithmeticError), FailsAfterSaving(server.address, name="returning", slot=3) as failing:
+        trainer(failing, 12).train()
     saved = torch.load(tmp_path / "checkpoint-5" / "loscar.pt", weights_only=True)
     with LoscarCallback(server.address) as callback:
         trainer(callback, 12).train(resume_from_checkpoint=True)
@@ -575,9 +582,9 @@ def test_huggingface_checkpoint_resumes_the_worker(
     assert session is not None
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
     assert session.contributions["included"] > included_count(saved)
-    assert [reason for reason, _ in departures(server, "returning", 2)] == ["left", "left"]
+    assert [reason for reason, _ in departures(server, "returning", 2)] == ["failed", "finished"]
 
-    (tmp_path / "checkpoint-12" / "loscar.pt").unlink()
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")  # The last checkpoint of a run has no session.
     with caplog.at_level(logging.WARNING), LoscarCallback(server.address, name="new") as callback:
         trainer(callback, 14).train(resume_from_checkpoint=True)
     assert "loscar.pt does not exist, so this worker joins as a new one" in caplog.text
@@ -588,9 +595,9 @@ def test_huggingface_checkpoint_resumes_the_worker(
 def test_huggingface_shuffle_order_depends_on_the_slot(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     seen: list[list[float]] = []
     for slot in (1, 2, 1):
+        server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
         model = Net()
         seen.append(samples := [])
         forward = model.net.register_forward_pre_hook

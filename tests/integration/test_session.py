@@ -471,7 +471,7 @@ def test_an_overlapped_step_never_blocks(processes: Processes, freeze_server: Ca
         wait_until(lambda: trainer.step(session) or session.contributions["included"] > before + 2, "rounds resume")
         assert session.reconnects == 0
         assert session.idle_fraction == 0
-    assert departure_reason(server, "w") == "left"
+    assert departure_reason(server, "w") == "finished"
 
 
 def test_worker_logs_the_progress_of_the_run(
@@ -540,6 +540,23 @@ def test_waiting_worker_logs_the_reason_and_the_progress(
         with other:
             pass  # This is the last worker, so the run ends.
     assert [departure_reason(server, name) for name in ("early", "other")] == ["left", "finished"]
+
+
+def test_run_without_a_limit_ends_when_all_blocks_have_ended(processes: Processes) -> None:
+    server = processes.server(*SERVER_FLAGS[:4], "--min-workers", "2")
+
+    def train(name: str, steps: int) -> np.ndarray:
+        trainer = Trainer(steps)
+        with join(server, trainer, name) as session:
+            for _ in range(steps):
+                trainer.step(session)
+        assert session.finished
+        return session.copy_local_values()
+
+    with ThreadPoolExecutor(2) as pool:
+        short, long = pool.map(train, ("short", "long"), (1, 9))
+    assert np.array_equal(short, long)
+    assert status_of(server.address).stop_reason == "all workers have finished training"
 
 
 def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -611,6 +628,7 @@ def test_new_worker_starts_at_its_anchor(processes: Processes, monkeypatch: pyte
     def run_new_worker() -> None:
         with join(server, late, "late") as session:
             wait_until(lambda: session.step() or session.contributions["included"] >= 3, "the new worker contributes")
+            session.close()
         done.set()
 
     with join(server, first, "first") as session:
@@ -696,11 +714,8 @@ def test_forked_data_loaders_work_during_a_session(processes: Processes) -> None
     process = processes.python("-c", script)
     assert process.wait(80) == 0, process.err
     assert "all epochs done" in process.out
-    # The run has no end, so the worker does not wait for it. It says so even if logging is not configured.
-    first, second = process.err.splitlines()
-    assert first.startswith("the run has no --rounds, --duration or --max-steps: forking sends its remaining progress")
-    assert second == "forking has left before the run's end: it keeps its local model, not the global one"
-    assert departure_reason(server, "forking") == "left"
+    assert process.err == ""
+    assert departure_reason(server, "forking") == "finished"
 
 
 @pytest.mark.slow

@@ -48,8 +48,8 @@ class Session:
     Call `step` after every optimizer step. The session sends parts of the model to the server in the background, and
     merges the averages of all workers into the model between two steps.
 
-    When a `with` block ends normally, the session calls `finish` and then `close`. If the run has no set end
-    (`--rounds`, `--duration` or `--max-steps`), it calls `drain` instead of `finish`. After an error, it only closes.
+    When a `with` block ends normally, the session calls `finish` and then `close`, so a run ends at the latest when the
+    blocks of all its workers have ended. After an error or a call of `drain`, the session only closes.
 
     If several ranks form one worker, all of them must call `step`, `all_reduce`, `global_model`, `state_dict`, `drain`
     and `finish`, and leave the `with` block, in the same order. A rank that deviates raises ConfigError. On all ranks,
@@ -529,9 +529,9 @@ class Session:
             if self.finished:
                 self._restore_final_model()
             elif self._ranks is not None and self._ranks.is_usable:
-                self._ranks.call("the end of the block", Participant.finish_or_drain)
+                self._ranks.call("the end of the block", Participant.finish_unless_leaving)
             elif self._participant is not None:
-                self._participant.finish_or_drain()
+                self._participant.finish_unless_leaving()
         except BaseException as exit_error:
             error = exit_error
             raise

@@ -37,7 +37,6 @@ log = logging.getLogger("loscar.worker")
 
 WAIT_POLL_INTERVAL_S = 1.0
 ALL_REDUCE_POLL_S = 0.1
-DRAIN_TIMEOUT_S = 60.0
 
 
 class Participant:
@@ -274,20 +273,10 @@ class Participant:
         self._synchronize()
         return client.finished
 
-    def finish_or_drain(self) -> None:
-        """Wait for the run's end if it has a round, time or step limit. Otherwise, only send the unsent training."""
-        config = self.client.status.config
-        if not self.is_open or self._interrupted or self.client.primary.drain_started or config is None:
-            return
-        if (config.rounds, config.duration_s, config.max_steps) != (None, None, None):
+    def finish_unless_leaving(self) -> None:
+        """Wait for the run's end, unless the worker was interrupted or has already called `drain` or `finish`."""
+        if self.is_open and not self._interrupted and not self.client.primary.drain_started:
             self.finish(timeout_s=None)
-            return
-        log.warning(
-            "the run has no --rounds, --duration or --max-steps: %s sends its remaining progress and leaves. "
-            "session.finish() waits until all workers have finished, or the run is stopped",
-            self.client.name,
-        )
-        self.drain(DRAIN_TIMEOUT_S)
 
     def disconnect(self, reason: LeaveReason | None = None, detail: str = "") -> None:
         """Leave the run without touching the model. Does nothing if already closed, or in a forked child."""

@@ -62,4 +62,6 @@ class WaitLogger:
             details.append(f"{connection.download_progress:.0%} received")
         if status.pending_workers:
             details.append(f"{pending_label}: {status.pending_workers}")
+        if client.draining and not client.in_final_round and client.progress is None:
+            details.append("`loscar stop` ends it now")  # Without a limit, workers that train a task never finish.
         return f"{event} ({', '.join(details)})" if details else event

@@ -21,7 +21,6 @@ from typing_extensions import Self
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._join import join
 from loscar._runner.checkpoint import save_worker_checkpoint
-from loscar._sync.blocking_calls import DRAIN_TIMEOUT_S
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
 from loscar_core.errors import ConfigError
@@ -36,7 +35,7 @@ class LoscarCallback(TrainerCallback):
     """A `Trainer` callback that joins a run when training begins and stops the trainer when the run finishes.
 
     If the trainer stops first, the worker stays in the run until it finishes, so `train()` returns with the final
-    global model. If the run has no fixed length, the worker sends its remaining progress and leaves instead.
+    global model. The run finishes at the latest when the trainers of all its workers have stopped.
 
     The trainer evaluates and saves the global model rather than this worker's local model. With
     `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved. Each
@@ -190,7 +189,7 @@ class LoscarCallback(TrainerCallback):
             self._global_model_scope.enter_context(self.session.global_model())
 
     def _finish(self) -> None:
-        """Wait for the end of the run, or if it has no fixed length, only send the worker's unsent training.
+        """Wait for the end of the run.
 
         This must happen before the trainer loads its best model, which would otherwise count as training progress.
         """
@@ -198,10 +197,7 @@ class LoscarCallback(TrainerCallback):
         if self._stopped:
             return
         self._stopped = True
-        if self.session.progress is None:
-            self.session.drain(DRAIN_TIMEOUT_S)
-        else:
-            self.session.finish()
+        self.session.finish()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if "train_runtime" in kwargs["logs"]:  # Training has ended, possibly through early stopping.
