@@ -176,10 +176,10 @@ def test_a_script_without_a_data_loader_ends_with_the_run(processes: Processes, 
 
 
 def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
-    """The loop trains a generator and a critic. A parameter outside any module is left out with a warning."""
+    """The loop trains a generator and a critic. A tensor with a late optimizer is left out with a warning."""
     server = processes.server("--min-workers", "1", "--rounds", "5")
     generator, critic, standalone = nn.Linear(3, 4), nn.Linear(4, 1), torch.zeros(1, requires_grad=True)
-    optimizers = [SGD(critic.parameters(), lr=0.01), SGD(generator.parameters(), lr=0.01), SGD([standalone], lr=0.01)]
+    optimizers = [SGD(critic.parameters(), lr=0.01), SGD(generator.parameters(), lr=0.01)]
     data = DataLoader(TensorDataset(torch.randn(64, 3)), batch_size=4)
     epochs = 0
     with loscar.attach(server.address) as run:
@@ -190,6 +190,8 @@ def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.
                 (critic(generator(x)) + standalone).mean().backward()
                 for optimizer in optimizers:
                     optimizer.step()
+                if len(optimizers) == 2:
+                    optimizers.append(SGD([standalone], lr=0.01))
             epochs += 1
         with torch.no_grad():
             assert len(list(data)) == 16
@@ -389,8 +391,9 @@ def train_identical_models() -> Tensor:
     return models[0].weight
 
 
-def train_parameter_without_module() -> None:
-    SGD([torch.zeros(1, requires_grad=True)], lr=0.1).step()
+def train_master_weights() -> None:
+    model = nn.Linear(3, 3)
+    SGD([model.weight.detach().clone().requires_grad_()], lr=0.1).step()
 
 
 def train_without_shuffling() -> None:
@@ -404,7 +407,7 @@ def train_without_shuffling() -> None:
     ("train", "message"),
     [
         (train_identical_models, "two optimizers train models that look alike"),
-        (train_parameter_without_module, "no module has"),
+        (train_master_weights, "trains master weights"),
         (int, "no PyTorch optimizer"),
         (train_without_shuffling, "no DataLoader shuffles a dataset"),
     ],

@@ -28,6 +28,7 @@ from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.shards import ShardedClient
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import encode_metadata, model_metadata
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -300,7 +301,9 @@ def _check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
             "leave out optimizer=, and call session.step() after each step"
         )
     parameters = {id(p) for p in model.parameters()}
-    if not any(id(p) in parameters for group in optimizer.param_groups for p in group["params"]):
+    trained = [p for group in optimizer.param_groups for p in group["params"]]
+    if not any(id(p) in parameters for p in trained):
+        reject_master_weights(trained, [model], (p for p in model.parameters() if p.requires_grad))
         raise ConfigError(f"{class_name} trains no parameter of this model").with_hint(
             "give join the optimizer that trains the model, or the model that it trains"
         )

@@ -22,6 +22,7 @@ from loscar._sync.blocking_calls import Participant
 from loscar._sync.ddp_ranks import RankBroadcast, multi_rank_split_error
 from loscar._sync.pickled_session import PickledSessionStub
 from loscar._sync.shards import ShardedClient, read_model_values
+from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -159,18 +160,27 @@ class Session:
         if optimizer is not self._optimizer and not self._flat_model.shadow_weights.is_tracking(optimizer):
             return
         self._training_thread = threading.get_ident()
-        edited_after = self._flat_model.constraints.edited_after
-        is_driven_by_hook = self._optimizer is not None or edited_after is not None
         # After the run has finished, every step is undone at once, so that the model can be saved at any time.
-        if optimizer is self._optimizer or (self._properties.finished and is_driven_by_hook):
-            self._count_step()
-        elif optimizer is edited_after:
+        if optimizer is self._optimizer or (self._properties.finished and self._is_driven_by_hook):
+            after_backward(self._count_step)
+        elif optimizer is self._flat_model.constraints.edited_after:
             # The loop edits its weights next, so this is the last safe moment for a merge.
-            while self._deferred_steps >= 0:
-                self._deferred_steps -= 1
-                self._count_step()
+            after_backward(self._count_deferred_steps)
+        after_backward(self._record_optimizer_step)
+
+    @property
+    def _is_driven_by_hook(self) -> bool:
+        """Whether steps are counted in the optimizer hook, and not in `step`."""
+        return self._optimizer is not None or self._flat_model.constraints.edited_after is not None
+
+    def _count_deferred_steps(self) -> None:
+        while self._deferred_steps >= 0:
+            self._deferred_steps -= 1
+            self._count_step()
+
+    def _record_optimizer_step(self) -> None:
         self._has_uncounted_step = True
-        self._keeps_edits = self._properties.finished and is_driven_by_hook
+        self._keeps_edits = self._properties.finished and self._is_driven_by_hook
 
     def _defer_step(self) -> bool:
         """If the loop edits weights after optimizer steps, postpone counting this step and return True.

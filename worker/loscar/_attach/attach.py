@@ -11,6 +11,7 @@ import logging
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -28,9 +29,11 @@ from loscar._attach.model_discovery import (
     has_stepped,
     is_in_open_session,
     live_instances,
+    record_optimizer_order,
     trainable_parameters,
 )
 from loscar._join import join
+from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import pre_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -105,6 +108,7 @@ class AttachContext:
 
     def __enter__(self) -> Self:
         pre_step_hook.add_listener(self._before_step)
+        self._loader_patch.enter_context(record_optimizer_order())
         self._data.start()
         if self._splitter is not None:
             self._loader_patch.enter_context(self._splitter.patch_data_loaders())
@@ -126,7 +130,10 @@ class AttachContext:
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
-            self._join(optimizer)
+            if is_in_backward():
+                after_backward(partial(self._join_after_step, optimizer))
+            else:
+                self._join(optimizer)
             return
         if optimizer is not self._step_optimizer and optimizer not in self._unrelated:
             self._on_other_optimizer(optimizer, self.session)
@@ -134,8 +141,15 @@ class AttachContext:
             self._data.on_optimizer_step()
             if self._splitter is not None and self.session.steps == DATA_SPLIT_WARNING_STEP:
                 self._splitter.warn_if_unused()
-            if self._exit_on_finish and self.session.finished:
-                raise RunFinishedExit
+        if self._exit_on_finish and self.session.finished and optimizer not in self._unrelated:
+            raise RunFinishedExit
+
+    def _join_after_step(self, optimizer: Optimizer) -> None:
+        """Join at the end of the first backward pass in which optimizers have stepped, and count it as one step."""
+        if self.session is None:
+            self._join(optimizer)
+            assert self.session is not None
+            self.session._after_step(optimizer)
 
     def _should_end_epoch(self) -> bool:
         """Return whether the run has finished, and if so restore the final model.
@@ -262,7 +276,7 @@ def attach(
             be passed to `loscar.lr_scheduler` in place of a session.
 
     Raises:
-        ConfigError: At the first step, if no module owns the optimizer's parameters, or if `split_data` finds no
+        ConfigError: At the first step, if the optimizer trains a copy of the weights, or if `split_data` finds no
             shuffled loader. On exit, if no optimizer has taken a step.
         LoscarError: At any step, for the same reasons as in `loscar.join` and `Session.step`.
 

@@ -9,15 +9,18 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import dataclass
 from itertools import chain, islice
+from numbers import Integral
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from loscar._sync.ddp_ranks import multi_rank_split_error
 from loscar.session import Session
@@ -44,30 +47,38 @@ class _Assignment:
 
 
 class ServerAssignedSampler(Sampler[int]):
-    """Replaces a loader's `RandomSampler` with the sample indices that the server assigns to this worker.
+    """Replaces a loader's shuffling sampler with the sample indices that the server assigns to this worker.
 
     A training pass has as many batches as before, wherever the run's epochs end, so that the library's own counts stay
     right. A pass without an optimizer step yields every sample once.
 
     Args:
         original_sampler: The sampler that is replaced.
+        dataset: The dataset that `original_sampler` shuffles.
         batch_sampler: The loader's batch sampler.
         splitter: Provides the session and the assignments.
     """
 
     def __init__(
-        self, original_sampler: RandomSampler, batch_sampler: BatchSampler, splitter: DataLoaderSplitter
+        self, original_sampler: Sampler[int], dataset: Sized, batch_sampler: BatchSampler, splitter: DataLoaderSplitter
     ) -> None:
-        self.original_sampler: Any = original_sampler
+        self.original_sampler = original_sampler
+        self.dataset = dataset
         self._batch_size = batch_sampler.batch_size
         self._num_batches = len(batch_sampler)
         self._splitter = splitter
+
+    def __getattr__(self, name: str) -> Any:
+        """Forward attributes such as `set_epoch`. Without a state, torchdata resumes by skipping samples."""
+        if name in ("original_sampler", "state_dict", "load_state_dict") or name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self.original_sampler, name)
 
     def __len__(self) -> int:
         return self._num_batches * self._batch_size
 
     def __iter__(self) -> Iterator[int]:
-        with self._splitter.reserve_dataset_name(len(self.original_sampler.data_source)) as assignment:
+        with self._splitter.reserve_dataset_name(len(self.dataset)) as assignment:
             yield from self._iter_pass(assignment)
 
     def _iter_pass(self, assignment: _Assignment) -> Iterator[int]:
@@ -110,7 +121,7 @@ class ServerAssignedSampler(Sampler[int]):
         """
         session = self._splitter.get_session()
         assert session is not None
-        length = len(self.original_sampler.data_source)
+        length = len(self.dataset)
         batches = session.batch_sampler(length, self._batch_size, seed=assignment.seed, name=assignment.name)
         self._splitter.has_assigned = True
         yield from chain.from_iterable(batches.iter_across_epochs(num_batches, num_untrained))
@@ -167,28 +178,36 @@ class DataLoaderSplitter:
     def install_sampler(self, loader: DataLoader[Any]) -> None:
         """If `loader` shuffles a dataset, make it read the samples that the server assigns, from its next pass on."""
         batches: Any = loader.batch_sampler
-        sampler = getattr(batches, "sampler", None)
+        sampler: Any = getattr(batches, "sampler", None)
         if isinstance(sampler, ServerAssignedSampler):  # perhaps of an earlier run
-            sampler = sampler.original_sampler
-        if isinstance(sampler, RandomSampler) and not sampler.replacement:
-            batches.sampler = ServerAssignedSampler(sampler, batches, self)
-            self._has_loader = True
+            sampler, dataset = sampler.original_sampler, sampler.dataset
+        elif (dataset := _shuffled_dataset(sampler)) is None:
+            return
+        batches.sampler = ServerAssignedSampler(sampler, dataset, batches, self)
+        _discard_sampler_state(getattr(loader, "next_iter_state", None))
+        self._has_loader = True
 
     @contextmanager
     def patch_data_loaders(self) -> Iterator[None]:
         """Within this block, make shuffled loaders that are iterated with gradients read server-assigned samples."""
-        original_iter = DataLoader.__iter__
 
-        def patched_iter(loader: DataLoader[Any]) -> Any:
-            if torch.is_grad_enabled():
-                self.install_sampler(loader)
-            return original_iter(loader)
+        def installing_sampler(method: Callable[..., None]) -> Callable[..., None]:
+            def patched(iterator: _BaseDataLoaderIter, loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
+                if torch.is_grad_enabled():
+                    self.install_sampler(loader)
+                method(iterator, loader, *args, **kwargs)
 
-        DataLoader.__iter__ = patched_iter  # type: ignore[method-assign]
+            return patched
+
+        # Subclasses such as torchdata's StatefulDataLoader override `__iter__`, but every pass starts in one of these.
+        originals = {name: getattr(_BaseDataLoaderIter, name) for name in ("__init__", "_reset")}
+        for name, method in originals.items():
+            setattr(_BaseDataLoaderIter, name, installing_sampler(method))
         try:
             yield
         finally:
-            DataLoader.__iter__ = original_iter  # type: ignore[method-assign]
+            for name, method in originals.items():
+                setattr(_BaseDataLoaderIter, name, method)
 
     def require_shuffled_loader(self) -> None:
         """Raise ConfigError if no loader shuffles a dataset."""
@@ -196,7 +215,8 @@ class DataLoaderSplitter:
             if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
                 raise multi_rank_split_error()
             raise ConfigError("split_data has nothing to split: no DataLoader shuffles a dataset").with_hint(
-                "pass shuffle=True, or split a stream with session.assigned_items() (docs/guides/split-data.md)"
+                "use shuffle=True or a shuffling DistributedSampler with one replica; other samplers and streams "
+                "need session.assigned_items() (docs/guides/split-data.md)"
             )
 
     def warn_if_unused(self) -> None:
@@ -207,6 +227,42 @@ class DataLoaderSplitter:
                 "after an optimizer step. Check that the training loader has shuffle=True",
                 self.steps,
             )
+
+
+def _shuffled_dataset(sampler: Any) -> Sized | None:
+    """Return the dataset whose samples `sampler` yields once each in random order, or None for any other sampler."""
+    dataset: Any = None
+    if isinstance(sampler, DistributedSampler):
+        if sampler.num_replicas == 1 and sampler.shuffle and _yields_each_index_once(sampler):
+            dataset = sampler.dataset
+    elif any(cls.__name__ == "RandomSampler" for cls in type(sampler).__mro__):  # torchdata has a class of its own.
+        dataset = None if getattr(sampler, "replacement", True) else getattr(sampler, "data_source", None)
+    return dataset if isinstance(dataset, Sized) else None
+
+
+def _yields_each_index_once(sampler: Any) -> bool:
+    """Return whether a `DistributedSampler` only permutes its dataset. A subclass may repeat or omit samples."""
+    if type(sampler).__iter__ is DistributedSampler.__iter__:
+        return True
+    length = len(sampler.dataset)
+    if len(sampler) != length:
+        return False
+    seen = bytearray(length)
+    for index in copy(sampler):  # A pass changes the position of a stateful sampler.
+        if not isinstance(index, Integral) or not 0 <= int(index) < length or seen[index]:
+            return False
+        seen[index] = True
+    return True
+
+
+def _discard_sampler_state(state: object) -> None:
+    """Remove the replaced sampler's part from the state that a `StatefulDataLoader` is about to resume from."""
+    if isinstance(state, dict):
+        if "samples_yielded" in state:
+            state.pop("sampler_state", None)
+            state.pop("sampler_iter_state", None)
+        for value in state.values():
+            _discard_sampler_state(value)
 
 
 __all__ = ["DataLoaderSplitter"]

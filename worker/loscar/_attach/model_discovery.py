@@ -3,18 +3,44 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable
-from itertools import chain, pairwise
-from typing import TypeVar
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import wraps
+from itertools import chain, count, pairwise
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from loscar._torch.master_weights import reject_master_weights
+from loscar._torch.module_wrappers import ExtraTensors, ModelWithTensors
+from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 
 T = TypeVar("T")
+
+_creation_index: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+_creation_counter = count()
+
+
+@contextmanager
+def record_optimizer_order() -> Iterator[None]:
+    """Within this block, record the order in which optimizers are created, which is the same on all machines."""
+    original_init = Optimizer.__init__
+
+    @wraps(original_init)
+    def recording_init(optimizer: Optimizer, *args: Any, **kwargs: Any) -> None:
+        original_init(optimizer, *args, **kwargs)
+        _creation_index[optimizer] = next(_creation_counter)
+
+    Optimizer.__init__ = recording_init  # type: ignore[method-assign, assignment]
+    try:
+        yield
+    finally:
+        Optimizer.__init__ = original_init  # type: ignore[method-assign]
 
 
 def live_instances(cls: type[T]) -> list[T]:
@@ -43,28 +69,56 @@ def trainable_parameters(optimizer: Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
 
 
-def find_model(optimizers: Iterable[Optimizer]) -> nn.Module:
-    """Return the module whose parameters the optimizers train, or a `ModuleList` if no single module has them all.
-
-    Among modules with the same trainable parameters, one that has `save_pretrained` is preferred, so that tensor names
-    match the library's files. Otherwise the outermost module is chosen.
+def find_model(optimizers: Sequence[Optimizer]) -> nn.Module:
+    """Return a module that has all tensors that the optimizers train, including tensors that belong to no module.
 
     Args:
         optimizers: The optimizer that is about to step, followed by the script's other optimizers.
 
     Raises:
-        ConfigError: If a parameter of the first optimizer belongs to no module, or if two other optimizers train
-            parameters of equal shapes, which different machines could put in different orders.
+        ConfigError: If an optimizer trains a copy of a model's weights, or if different machines could put the tensors
+            of two optimizers in different orders.
     """
-    modules = [({id(p) for p in m.parameters() if p.requires_grad}, m) for m in live_instances(nn.Module)]
-    owned_ids = set().union(*(ids for ids, _ in modules))
-    distinct = {frozenset(map(id, parameters)): parameters for parameters in map(trainable_parameters, optimizers)}
-    first, *others = distinct.values()
-    if not owned_ids.issuperset(map(id, first)):
-        raise ConfigError("no module has all parameters that the optimizer trains").with_hint(
-            "join with a module that has them: loscar.join(…, optimizer=…)"
-        )
-    others = [parameters for parameters in others if owned_ids.issuperset(map(id, parameters))]
+    modules = [m for m in live_instances(nn.Module) if not isinstance(m, ModelWithTensors | ExtraTensors)]
+    owned = {id(p): p for module in modules for p in module.parameters(recurse=False)}
+    optimized = {id(p): p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
+    unowned = [p for key, p in optimized.items() if key not in owned]
+    reject_master_weights(unowned, modules, (p for key, p in owned.items() if p.requires_grad and key not in optimized))
+
+    groups = [[p for p in trainable_parameters(optimizer) if id(p) in owned] for optimizer in optimizers]
+    model = _find_owner([group for group in groups if group], modules) if any(groups) else nn.Module()
+    tensors = _order_unowned_tensors(optimizers, set(map(id, unowned)))
+    return ModelWithTensors(model, tensors) if tensors else model
+
+
+def _order_unowned_tensors(optimizers: Iterable[Optimizer], unowned_ids: set[int]) -> list[torch.Tensor]:
+    """Return the trained tensors that belong to no module, in an order that is the same on all machines."""
+    groups: dict[tuple[int, str], list[torch.Tensor]] = {}
+    for optimizer in map(unwrap_optimizer, optimizers):
+        if tensors := [p for p in trainable_parameters(optimizer) if id(p) in unowned_ids]:
+            known = groups.setdefault((_creation_index.get(optimizer, -1), str(_shapes(tensors))), tensors)
+            if list(map(id, known)) != list(map(id, tensors)):
+                raise ConfigError("two optimizers train tensors that look alike and belong to no module").with_hint(
+                    "create the optimizers inside the `attach` block, so that all machines agree on their order"
+                )
+    return list({id(p): p for key in sorted(groups) for p in groups[key]}.values())
+
+
+def _find_owner(groups: Iterable[list[torch.Tensor]], all_modules: Iterable[nn.Module]) -> nn.Module:
+    """Return the module that has all the given parameters, or a `ModuleList` if no single module has them all.
+
+    Among modules with the same trainable parameters, one that has `save_pretrained` is preferred, so that tensor names
+    match the library's files. Otherwise the outermost module is chosen.
+
+    Args:
+        groups: The parameters of each optimizer. The first group comes first in a `ModuleList`.
+        all_modules: The modules to choose from.
+
+    Raises:
+        ConfigError: If two later groups have equal shapes, so that machines could put them in different orders.
+    """
+    modules = [({id(p) for p in m.parameters() if p.requires_grad}, m) for m in all_modules]
+    first, *others = {frozenset(map(id, parameters)): parameters for parameters in groups}.values()
     others.sort(key=_shapes)  # The order must be the same on all machines.
     remaining = dict.fromkeys(map(id, chain(first, *others)))  # An ordered set.
 

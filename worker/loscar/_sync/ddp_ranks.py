@@ -21,7 +21,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from loscar._sync.blocking_calls import Participant
-from loscar._torch.flat_model import FlatModel, iter_wrapped_modules
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
 from loscar_core.protocol.model_layout import require_same_layout
 

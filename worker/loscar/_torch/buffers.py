@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from loscar._torch.indexing import copy_to_device
+from loscar._torch.module_wrappers import unwrapped_name
 from loscar_core.compression.integer_encoding import (
     FLOATS_PER_INTEGER_DTYPE,
     join_floats_into_integers,
@@ -228,19 +229,19 @@ def _iter_untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Te
 
     `is_state` is True for buffers, counters and Keras variables, and False for frozen weights.
     """
-    seen: set[int] = set()
+    seen = {id(p) for p in module.parameters() if p.requires_grad}
     # Keras stores running means as parameters without gradients, in layers that are not submodules.
     layers: Iterable[Any] = getattr(module, "_flatten_layers", tuple)()
     variables = {id(v.value) for layer in layers for v in getattr(layer, "_non_trainable_variables", ())}
     for prefix, owner in module.named_modules():
         for key, tensor in (*owner._parameters.items(), *owner._buffers.items()):
-            if tensor is None or id(tensor) in seen or (key in owner._parameters and tensor.requires_grad):
+            if tensor is None or id(tensor) in seen:
                 continue
             seen.add(id(tensor))
             # Quantized weights are integers too, but their dtypes are small enough for one digit.
             is_counter = tensor.dim() < 2 and FLOATS_PER_INTEGER_DTYPE.get(_dtype_name(tensor), 0) > 1
             is_state = key in owner._buffers or id(tensor) in variables or is_counter
-            yield owner, key, f"{prefix}.{key}".lstrip("."), tensor, is_state
+            yield owner, key, unwrapped_name(module, f"{prefix}.{key}".lstrip(".")), tensor, is_state
 
 
 def _as_real(tensor: Tensor) -> Tensor:

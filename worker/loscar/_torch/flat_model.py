@@ -17,7 +17,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec
@@ -33,6 +32,7 @@ from loscar._torch.indexing import (
     read_at,
     write_at,
 )
+from loscar._torch.module_wrappers import iter_wrapped_modules, unwrapped_name
 from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
 from loscar._torch.weight_constraints import WeightConstraints
@@ -126,7 +126,7 @@ class FlatModel:
         buffers, self._frozen = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
         self._buffer_sync = BufferSync(buffers)
         self.layout = Layout(
-            tuple(make_tensor_spec(n, p) for n, p in named),
+            tuple(make_tensor_spec(unwrapped_name(module, n), p) for n, p in named),
             tuple(ref.spec for ref in buffers),
             fingerprint_tensors(self._frozen),
             metadata,
@@ -553,14 +553,6 @@ def _independent_view(storage: Tensor, start: int, shape: torch.Size) -> Tensor:
     first, last = (index * storage.itemsize for index in (start, start + shape.numel()))
     view = torch.empty(0, device=storage.device, dtype=storage.dtype)
     return view.set_(storage.untyped_storage()[first:last]).view(shape)
-
-
-def iter_wrapped_modules(module: nn.Module) -> Iterator[nn.Module]:
-    """Yield `module` and then each module inside its DDP and `torch.compile` wrappers, outermost first."""
-    inner: nn.Module | None = module
-    while inner is not None:
-        yield inner
-        inner = inner.module if isinstance(inner, DistributedDataParallel) else getattr(inner, "_orig_mod", None)
 
 
 def _require_complete_model(module: nn.Module) -> None:

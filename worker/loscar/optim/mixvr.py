@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from loscar._sync.shards import ShardedSync
-from loscar._torch.flat_model import iter_wrapped_modules
+from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar.session import Session
 from loscar_core.errors import ConfigError, InterruptedRunError, RejectedError, ServerLostError
 from loscar_core.methods.mixvr import MixVr

@@ -1,0 +1,235 @@
+"""Tests of scripts that step during the backward pass, train tensors outside modules, or use other samplers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import pytest
+import torch
+from processes import Processes, status_of
+from torch import Tensor, nn
+from torch.optim import SGD, Optimizer
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, DistributedSampler
+
+import loscar
+from loscar._attach.data_loader_splitting import DataLoaderSplitter
+from loscar._attach.model_discovery import find_model, record_optimizer_order
+from loscar._torch.backward_pass import after_backward
+from loscar._torch.flat_model import FlatModel
+from loscar_core.errors import ConfigError
+
+
+class Scaled(nn.Module):
+    """A model whose backward pass needs a buffer after the gradients of the last layer are complete."""
+
+    def __init__(self, *, reentrant: bool = False) -> None:
+        super().__init__()
+        self.first, self.last = nn.Linear(3, 4), nn.Linear(4, 1)
+        self.register_buffer("table", torch.linspace(0.5, 1.5, 4))
+        self.reentrant = reentrant
+
+    def forward(self, x: Tensor) -> Any:
+        hidden = self.first(x) * self.table
+        return checkpoint(self.last, hidden, use_reentrant=True) if self.reentrant else self.last(hidden)
+
+
+@contextmanager
+def step_in_backward(model: nn.Module) -> Iterator[list[Optimizer]]:
+    optimizers: dict[Tensor, Optimizer] = {p: SGD([p], lr=0.01) for p in model.parameters()}
+
+    def step(parameter: Tensor) -> None:
+        optimizers[parameter].step()
+        optimizers[parameter].zero_grad()
+
+    with ExitStack() as hooks:  # The hooks would keep the optimizers alive, and they would join in later tests.
+        for parameter in optimizers:
+            hooks.enter_context(parameter.register_post_accumulate_grad_hook(step))
+        yield list(optimizers.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("reentrant", "attached"), [(False, True), (True, True), (True, False)])
+def test_backward_pass_with_optimizer_steps_counts_once(processes: Processes, reentrant: bool, attached: bool) -> None:
+    server = processes.server("--min-workers", "1", "--rounds", "5")
+    model = Scaled(reentrant=reentrant)
+    with (
+        step_in_backward(model) as [*_, optimizer],
+        loscar.attach(server.address) if attached else loscar.join(server.address, model, optimizer=optimizer) as run,
+    ):
+        passes = 0
+        while not run.finished:
+            model(torch.randn(2, 3)).square().mean().backward()
+            passes += 1
+        assert (run.session if attached else run).steps == passes
+        final = nn.utils.parameters_to_vector(model.parameters())
+        model(torch.randn(2, 3)).square().mean().backward()
+        assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), final)
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_postponed_action_runs_once_after_all_gradients(reentrant: bool) -> None:
+    model = Scaled(reentrant=reentrant)
+    calls: list[bool] = []
+
+    def action() -> None:
+        calls.append(all(p.grad is not None for p in model.parameters()))
+
+    for parameter in model.parameters():
+        parameter.register_post_accumulate_grad_hook(lambda _: after_backward(action))
+    for _ in range(2):
+        model.zero_grad()
+        model(torch.randn(2, 3)).sum().backward()
+    assert calls == [True, True]
+
+
+def test_backward_raises_the_error_of_a_postponed_action() -> None:
+    def fail() -> None:
+        raise ConfigError("refused")
+
+    weight = torch.ones(1, requires_grad=True)
+    weight.register_post_accumulate_grad_hook(lambda _: after_backward(fail))
+    with pytest.raises(ConfigError, match="refused"):
+        weight.sum().backward()
+
+
+def names_of(model: nn.Module) -> list[str]:
+    layout = FlatModel(model).layout
+    return [spec.name for spec in (*layout.parameters, *layout.buffers)]
+
+
+def test_tensors_outside_modules_follow_the_model_in_the_order_of_their_optimizers() -> None:
+    model, target = nn.Linear(3, 1), nn.Linear(3, 1)
+    nn.init.zeros_(target.bias)  # Equal constants do not make a tensor a copy of this untrained parameter.
+    first, second = torch.zeros(1, requires_grad=True), nn.Parameter(torch.zeros(1))
+    with record_optimizer_order():
+        optimizers = [SGD([first]), SGD([second]), SGD(model.parameters())]
+    for order in (optimizers, optimizers[::-1]):
+        found = find_model(order)
+        assert list(map(id, found.parameters())) == list(map(id, (model.weight, model.bias, first, second)))
+    assert names_of(found) == ["weight", "bias", "extra_tensors.0", "extra_tensors.1"]
+    with pytest.raises(ConfigError, match="tensors that look alike"):
+        find_model([SGD([first]), SGD([second])])
+
+
+@pytest.mark.slow
+def test_tensor_outside_modules_receives_the_global_value(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--duration", "1h")
+    donor = nn.ModuleDict({"extra_tensors": nn.ParameterList([torch.full((2,), 7.0)])})
+    tensor = torch.zeros(2, requires_grad=True)
+    session = loscar.join(server.address, donor, name="donor")
+    with loscar.attach(server.address):
+        SGD([tensor]).step()
+        session.close()
+    assert tensor.tolist() == [7.0, 7.0]
+
+
+def flat_copy(model: nn.Module) -> list[Tensor]:
+    return [nn.utils.parameters_to_vector(model.parameters()).detach().float().requires_grad_()]
+
+
+def separate_copies(model: nn.Module) -> list[Tensor]:
+    return [p.detach().float().clone() for p in model.parameters()]
+
+
+@pytest.mark.parametrize("make_copy", [flat_copy, separate_copies])
+def test_master_weights_are_rejected_with_the_cause(make_copy: Callable[[nn.Module], list[Tensor]]) -> None:
+    model = nn.Sequential(nn.LayerNorm(20), nn.Linear(20, 2)).bfloat16()
+    optimizer = SGD(make_copy(model))
+    with pytest.raises(ConfigError, match="trains master weights"):
+        find_model([optimizer])
+    with pytest.raises(ConfigError, match="trains master weights"):
+        loscar.join("127.0.0.1:1", model, optimizer=optimizer)
+
+
+@pytest.mark.slow  # This test imports the compiler and Lightning.
+@pytest.mark.filterwarnings("ignore")
+def test_wrappers_do_not_change_tensor_names() -> None:
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+    fabric = pytest.importorskip("lightning.fabric").Fabric(accelerator="cpu", devices=1)
+    wrappers: list[Any] = [fabric.setup, nn.DataParallel, torch.compile, checkpoint_wrapper]
+    for wrap in wrappers:
+        model = wrap(Scaled())
+        assert names_of(find_model([SGD(model.parameters())])) == names_of(Scaled())
+        assert names_of(nn.Sequential(model)) == names_of(nn.Sequential(Scaled()))
+
+
+class ReversedSampler(DistributedSampler[int]):
+    def __iter__(self) -> Iterator[int]:
+        return reversed(list(super().__iter__()))
+
+
+class RepeatingSampler(DistributedSampler[int]):
+    def __iter__(self) -> Iterator[int]:
+        return (index // 2 for index in super().__iter__())
+
+
+class LoaderWithOwnIter(DataLoader[int]):
+    def __iter__(self) -> Any:
+        return self._get_iterator()
+
+
+NUMBERS: Any = list(range(40))
+
+
+@pytest.mark.parametrize("loader_class", [DataLoader, LoaderWithOwnIter])
+@pytest.mark.parametrize("sampler_class", [DistributedSampler, ReversedSampler])
+def test_distributed_sampler_with_one_replica_is_split(loader_class: Any, sampler_class: Any) -> None:
+    loader = loader_class(NUMBERS, 4, sampler=sampler_class(NUMBERS, num_replicas=1, rank=0))
+    splitter = DataLoaderSplitter(lambda: None)
+    with splitter.patch_data_loaders():
+        assert sorted(torch.cat(list(loader)).tolist()) == NUMBERS
+    splitter.require_shuffled_loader()
+    loader.batch_sampler.sampler.set_epoch(3)
+    assert loader.sampler.epoch == 3
+
+
+@pytest.mark.parametrize(
+    "sampler",
+    [
+        DistributedSampler(NUMBERS, num_replicas=2, rank=0),
+        DistributedSampler(NUMBERS, num_replicas=1, rank=0, shuffle=False),
+        RepeatingSampler(NUMBERS, num_replicas=1, rank=0),
+    ],
+)
+def test_sampler_that_does_not_only_shuffle_is_not_replaced(sampler: DistributedSampler[int]) -> None:
+    splitter = DataLoaderSplitter(lambda: None)
+    with splitter.patch_data_loaders():
+        assert torch.cat(list(DataLoader(NUMBERS, 4, sampler=sampler))).tolist() == list(sampler)
+    with pytest.raises(ConfigError, match="nothing to split"):
+        splitter.require_shuffled_loader()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("distributed", [True, False])
+def test_stateful_loader_is_split_and_resumes(processes: Processes, distributed: bool) -> None:
+    stateful = pytest.importorskip("torchdata.stateful_dataloader")
+
+    def make_loader() -> Any:
+        sampler = stateful.sampler.StatefulDistributedSampler(NUMBERS, num_replicas=1, rank=0)
+        options = {"sampler": sampler} if distributed else {"shuffle": True}
+        return stateful.StatefulDataLoader(NUMBERS, 4, **options)
+
+    def train(loader: Any, max_batches: int = 100) -> int:
+        for count, numbers in enumerate(loader, 1):
+            model(numbers[:, None] / 40).mean().backward()
+            optimizer.step()
+            if count == max_batches:
+                break
+        return count
+
+    server = processes.server("--min-workers", "1", "--duration", "1h")
+    model = nn.Linear(1, 1)
+    optimizer = SGD(model.parameters())
+    loader = make_loader()
+    train(loader, 3)
+    with loscar.attach(server.address, split_data=True):
+        for _ in range(2):  # The first state was saved without splitting, and the second with it.
+            state, loader = loader.state_dict(), make_loader()
+            loader.load_state_dict(state)
+            assert [train(loader), train(loader), train(loader, 3)] == [7, 10, 3]
+    assert status_of(server.address).epochs > 0, "the server has assigned data"

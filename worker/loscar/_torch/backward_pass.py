@@ -1,0 +1,64 @@
+"""Postpones work until the backward pass has ended, for optimizers that step from gradient hooks.
+
+During a backward pass, autograd still needs the weights and buffers of the forward pass, and only some parameters have
+been updated. Joining, snapshots and merges must therefore wait. The postponed work runs before `backward()` returns, in
+the thread that completes the pass, and `backward()` raises its errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from weakref import WeakValueDictionary
+
+import torch
+from torch.autograd import Variable
+
+
+class _PostponedActions:
+    """The actions that wait for the end of one backward pass, in the order of their latest requests."""
+
+    def __init__(self) -> None:
+        self._actions: list[Callable[[], None]] = []
+
+    def add(self, action: Callable[[], None]) -> None:
+        if not self._actions:
+            Variable._execution_engine.queue_callback(self._on_end_of_pass)
+        self._actions = [*(other for other in self._actions if other != action), action]
+
+    def _on_end_of_pass(self) -> None:
+        actions, self._actions = self._actions, []
+        outer_node = torch._C._current_autograd_node()
+        successors = [] if outer_node is None else [node for node, _ in outer_node.next_functions if node is not None]
+        if not successors:
+            for action in actions:
+                action()
+            return
+
+        # Reentrant checkpointing runs a pass inside a node of another pass. Callbacks can only be queued for the
+        # innermost pass, so the next node of the outer pass takes the actions over.
+        def hand_over(_: object) -> None:
+            handle.remove()
+            for action in actions:
+                after_backward(action)
+
+        handle = successors[0].register_prehook(hand_over)
+
+
+_actions_by_pass: WeakValueDictionary[int, _PostponedActions] = WeakValueDictionary()
+"""Only the autograd engine keeps the values alive, so the actions of a pass that fails are discarded."""
+
+
+def is_in_backward() -> bool:
+    """Return whether the autograd engine has called the current code."""
+    return torch._C._current_graph_task_id() != -1
+
+
+def after_backward(action: Callable[[], None]) -> None:
+    """Call `action` at the end of the current backward pass, or immediately if there is none.
+
+    Equal actions, such as the same method of the same object, are called once per pass.
+    """
+    if is_in_backward():
+        _actions_by_pass.setdefault(torch._C._current_graph_task_id(), _PostponedActions()).add(action)
+    else:
+        action()
