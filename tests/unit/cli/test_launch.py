@@ -92,7 +92,7 @@ def test_connect_error_is_attributed_to_server_death(tmp_path: Path) -> None:
     assert str(cause) == "server was killed by signal 9: last error"
 
     async def live() -> None:
-        raise TimeoutError
+        raise asyncio.TimeoutError
 
     server.returncode, server.wait = None, live
     assert asyncio.run(run._diagnose_connect_error(unreachable)) is unreachable
