@@ -86,7 +86,8 @@ def _block_norms(values: np.ndarray) -> Floats:
     rest = values[blocks.size :]
     with np.errstate(over="ignore"):
         squares = np.einsum("ij,ij->i", blocks, blocks)
-        norms: Floats = np.sqrt(np.append(squares, rest.dot(rest)) if rest.size else squares)
+        # `dot` would call BLAS, and MKL rounds differently depending on the address of the array.
+        norms: Floats = np.sqrt(np.append(squares, np.einsum("i,i", rest, rest)) if rest.size else squares)
     return norms
 
 

@@ -10,7 +10,7 @@ from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import Aggregation
-from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
+from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, block_norms
 
 EAST, NORTH, ZERO = (np.array(direction, np.float32) for direction in ([3, 0], [0, 3], [0, 0]))
 ORTHOGONAL_SCALE = 2 ** (EXTRAPOLATION_EXPONENT / 2)
@@ -67,3 +67,14 @@ def test_zero_updates_do_not_cause_rescaling() -> None:
 )
 def test_plain_mean_is_used_where_rescaling_does_not_apply(options: dict[str, Any]) -> None:
     np.testing.assert_allclose(aggregate(EAST, NORTH, **options), (EAST + NORTH) / 2, rtol=1e-6)
+
+
+def test_block_norms_do_not_depend_on_the_alignment_of_the_values() -> None:
+    """This test detects a call of BLAS only if NumPy is linked to MKL, as it often is in conda environments."""
+    generator = np.random.default_rng(0)
+    for size in range(5, 1100, 37):
+        values = generator.standard_normal(size, np.float32)
+        for offset in range(16):
+            shifted = np.empty(offset + size, np.float32)[offset:]
+            shifted[:] = values
+            assert block_norms(shifted).tobytes() == block_norms(values).tobytes(), (size, offset)
