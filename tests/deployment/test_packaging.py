@@ -219,7 +219,7 @@ def test_wheel_and_sdist_contain_the_expected_files(built: tuple[Path, Path]) ->
     assert {f"{package}/py.typed" for package in PACKAGES} <= names
     assert set(DATA) <= names
     tops = {name.partition("/")[0] for name in names}
-    assert {t for t in tops if not t.endswith(".dist-info")} == set(PACKAGES)
+    assert {t for t in tops if not t.endswith(".dist-info")} == {*PACKAGES, "loscar_attach.pth"}
     assert any(name.endswith("licenses/LICENSE") for name in names)
     with tarfile.open(sdist) as archive:
         sources = {name.partition("/")[2] for name in archive.getnames()}

@@ -56,6 +56,10 @@ def _reject_join_url(text: str) -> str:
 
 
 def run(args: Namespace) -> int:
+    if args.command and not args.command[0].strip():
+        raise ConfigError("the command after `--` is empty").with_hint(
+            "name a program, as in `-- python train.py`, and check that the shell variables in the command are set"
+        )
     if args.command:
         return run_command(args)
     for name in ("split_data", "exit_on_finish"):
@@ -123,6 +127,7 @@ def run_command(args: Namespace) -> int:
     from loscar._attach import startup
     from loscar._attach.attach import no_optimizer_step_error
     from loscar._attach.script_process import ATTACH_ENV_VAR
+    from loscar_cli.script_environment import startup_settings, warn_about_missing_hook
     from loscar_proto.system.signals import ShutdownSignalHandler
 
     task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
@@ -144,6 +149,7 @@ def run_command(args: Namespace) -> int:
             "exit_on_finish": args.exit_on_finish,
             "joined": str(joined_marker),
             "log_level": args.log_level,
+            "startup": startup_settings(),
         }
         python_path = [*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]
         environment = {
@@ -166,7 +172,7 @@ def run_command(args: Namespace) -> int:
             if signum != signal.SIGINT:  # The terminal already sends SIGINT to the child.
                 process.send_signal(signum)
 
-        with ShutdownSignalHandler(forward_signal):
+        with ShutdownSignalHandler(forward_signal), warn_about_missing_hook(process.pid, joined_marker.exists):
             status = process.wait()
         if status == 0 and not joined_marker.exists():
             raise no_optimizer_step_error()

@@ -26,6 +26,7 @@ ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 def attach_process() -> None:
     """Enter an `attach` block that lasts until this process exits, configured by the variable `ATTACH_ENV_VAR`."""
     settings = json.loads(os.environ[ATTACH_ENV_VAR])
+    del settings["startup"]  # Only the start-up hook needs it.
     handler = TqdmLogHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
     logging.getLogger("loscar").addHandler(handler)

@@ -1,22 +1,34 @@
 """Attaches this process to a run as soon as it imports torch.
 
 `loscar worker ... -- COMMAND` puts this module on PYTHONPATH, so it also reaches processes that a launcher starts.
+`loscar_attach.pth` adds it to `sys.path` of processes that ignore or replace PYTHONPATH. The module must also run in
+older versions of Python, and in environments without LOSCAR.
 """
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
+import json
+import mmap
+import os
+import shlex
+import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 
 class TorchImportHook:
     """An import finder that delegates to the other finders, and calls `attach_process` after torch is imported."""
+
+    def __init__(self) -> None:
+        # `loscar worker` looks for this file in the memory map of a process to find out whether the hook is installed.
+        with open(__file__, "rb") as file:
+            self._marker = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -31,12 +43,30 @@ class TorchImportHook:
 
             def execute_and_attach(module: ModuleType) -> None:
                 execute(module)
-                from loscar._attach.script_process import attach_process
-
+                try:
+                    from loscar._attach.script_process import attach_process
+                except ModuleNotFoundError as error:
+                    settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
+                    print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)
+                    print(f"  {_install_hint(settings)}", file=sys.stderr)
+                    raise SystemExit(settings["exit_code"]) from None  # Libraries would catch an ImportError.
                 attach_process()
 
             spec.loader.exec_module = execute_and_attach  # type: ignore[method-assign]
         return spec
+
+
+def _install_hint(settings: dict[str, Any]) -> str:
+    """Return the advice for installing LOSCAR in this process's environment, which may not have pip."""
+    if list(sys.version_info[:2]) < settings["min_python"]:
+        major, minor = settings["min_python"]
+        return f"LOSCAR needs Python {major}.{minor} or newer, but the script uses {sys.version.split()[0]}"
+    python, requirement = shlex.quote(sys.executable), shlex.quote(settings["requirement"])
+    if importlib.util.find_spec("pip") is not None:
+        return f"run: {python} -m pip install {requirement}"
+    if shutil.which("uv"):
+        return f"run: uv pip install --python {python} {requirement}"
+    return f"run: {python} -m ensurepip && {python} -m pip install {requirement}"
 
 
 def _exit(status: object = None, /) -> NoReturn:
@@ -46,7 +76,10 @@ def _exit(status: object = None, /) -> NoReturn:
 
 if sys.version_info < (3, 12):
     sys.exit = _exit
-sys.meta_path.insert(0, TorchImportHook())
+# The environments of `loscar worker` and of the script may each have a copy of this module. A process that has lost
+# the variable cannot join, and `loscar worker` reports it because it has no hook.
+if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHook" for finder in sys.meta_path):
+    sys.meta_path.insert(0, TorchImportHook())
 # This module shadows any other sitecustomize module, so import that one too.
 sys.path[:] = [entry for entry in sys.path if Path(entry or ".").resolve() != Path(__file__).resolve().parent]
 _this_module = sys.modules.pop(__name__)

@@ -1,0 +1,112 @@
+"""Reports early if the Python process of `loscar worker -- COMMAND` cannot join because of its environment.
+
+A process joins through a start-up hook, `loscar._attach.startup.sitecustomize`. If the hook runs but cannot import
+LOSCAR, it prints an install command and exits. If it does not run at all, only the parent process can notice that.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
+
+from loscar._attach import startup
+from loscar_core.errors import ConfigError
+
+log = logging.getLogger("loscar")
+
+MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.2, 5.0
+
+HOOK_PATH_SUFFIX = b"/_attach/startup/sitecustomize.py"
+"""The start-up hook maps its own file into memory, which marks its process and the forked children."""
+
+
+def startup_settings() -> dict[str, Any]:
+    """Return what the start-up hook needs to explain how to install LOSCAR in another environment."""
+    distribution = metadata.distribution("loscar")
+    minimum = distribution.metadata["Requires-Python"].removeprefix(">=")
+    return {
+        "requirement": _find_requirement(distribution),
+        "min_python": [int(part) for part in minimum.split(".")],
+        "exit_code": ConfigError.exit_code,
+    }
+
+
+def _find_requirement(distribution: metadata.Distribution) -> str:
+    """Return the argument of `pip install` that installs the running version of LOSCAR, which is not on PyPI."""
+    clone = Path(startup.__file__).parents[4]
+    if (clone / "worker/loscar").is_dir() and (clone / "pyproject.toml").is_file():
+        return str(clone)
+    origin = json.loads(distribution.read_text("direct_url.json") or "{}")
+    url: str = origin.get("url", "")
+    if vcs := origin.get("vcs_info"):
+        return f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+    if url.startswith("file:"):
+        path = url2pathname(urlsplit(url).path)
+        url = path if Path(path).exists() else ""
+    return url or "PATH_TO_YOUR_CLONE_OF_LOSCAR"
+
+
+@contextmanager
+def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) -> Iterator[None]:
+    """Within this block, warn once if a process of the command loads PyTorch without the start-up hook.
+
+    The command keeps running, because that process may only prepare data. This needs Linux's `/proc`.
+
+    Args:
+        command_pid: The command's process, which is watched together with its descendants.
+        has_joined: Returns whether any process has joined the run, which ends the watching.
+    """
+    stopped = threading.Event()
+
+    def watch() -> None:
+        interval_s = MIN_POLL_INTERVAL_S
+        while not stopped.wait(interval_s) and not has_joined():
+            if (pid := next(filter(_has_torch_without_hook, _process_tree(command_pid)), None)) is not None:
+                log.warning(
+                    "process %d of the command has loaded PyTorch without LOSCAR, so it cannot join and would train "
+                    "alone. Keep the variables PYTHONPATH and LOSCAR_* (no `env -i` or `python -S`), and install "
+                    "LOSCAR in the script's environment",
+                    pid,
+                )
+                return
+            interval_s = min(1.05 * interval_s, MAX_POLL_INTERVAL_S)
+
+    thread = threading.Thread(target=watch, name="loscar-hook-check", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join()
+
+
+def _process_tree(root: int) -> list[int]:
+    """Return the ID of a process and those of its descendants."""
+    children: dict[int, list[int]] = {}
+    for directory in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, ValueError):  # The process may have ended.
+            _, parent, *_ = (directory / "stat").read_bytes().rpartition(b")")[2].split()
+            children.setdefault(int(parent), []).append(int(directory.name))
+    tree = [root]
+    for pid in tree:
+        tree.extend(children.pop(pid, ()))
+    return tree
+
+
+def _has_torch_without_hook(pid: int) -> bool:
+    def is_unhooked() -> bool:
+        mapped_files = Path(f"/proc/{pid}/maps").read_bytes()
+        return b"libtorch_python" in mapped_files and HOOK_PATH_SUFFIX not in mapped_files
+
+    try:
+        return is_unhooked() and is_unhooked()  # The list is cut short if the process exits while it is being read.
+    except OSError:
+        return False

@@ -1,0 +1,81 @@
+"""Tests of `loscar worker -- COMMAND` for commands that use another Python environment or change their variables."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+from processes import Processes, wait_until
+
+from loscar_core.errors import ConfigError
+
+ROOT = Path(__file__).parents[2]
+
+TRAIN = "import torch; torch.optim.SGD(torch.nn.Linear(2, 1).parameters()).step()"
+
+
+def make_environment(directory: Path) -> tuple[str, Path]:
+    """Create an empty virtual environment, and return its Python and its site-packages directory."""
+    venv.create(directory, symlinks=True)
+    [site_packages] = directory.glob("lib/python*/site-packages")
+    return str(directory / "bin/python"), site_packages
+
+
+@pytest.fixture
+def installed_python(tmp_path: Path) -> str:
+    """Return a Python that has this process's packages and LOSCAR's .pth file, as after an installation."""
+    python, site_packages = make_environment(tmp_path / "installed")
+    (site_packages / "borrowed.pth").write_text("\n".join(filter(None, sys.path)))
+    shutil.copy(ROOT / "worker/loscar_attach.pth", site_packages)
+    return python
+
+
+@pytest.mark.parametrize("command", [[], [""], [" ", "train.py"]])
+def test_empty_command_is_rejected(command: list[str], processes: Processes) -> None:
+    worker = processes.loscar("worker", "--", *command)
+    assert worker.wait() == ConfigError.exit_code
+    assert "`-- python train.py`" in worker.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launch", ["PYTHONPATH=. {python}", "{python} -I"])
+def test_script_joins_without_the_workers_python_path(launch: str, installed_python: str, processes: Processes) -> None:
+    server = processes.server("--min-workers", "1")
+    command = f"{launch.format(python=shlex.quote(installed_python))} -c {shlex.quote(TRAIN)}"
+    worker = processes.loscar("worker", "--join", server.address, "--", "sh", "-c", command)
+    assert worker.wait() == 0, worker.err
+    assert worker.err.count("joined run") == 1
+    assert "without LOSCAR" not in worker.err
+
+
+@pytest.mark.slow
+def test_pth_file_imports_nothing_in_other_processes(installed_python: str) -> None:
+    code = "import sys; print([name for name in sys.modules if 'loscar' in name or name == 'importlib.util'])"
+    assert subprocess.check_output([installed_python, "-c", code], text=True) == "[]\n"
+
+
+@pytest.mark.slow
+def test_environment_without_loscar_stops_with_an_install_command(processes: Processes, tmp_path: Path) -> None:
+    python, site_packages = make_environment(tmp_path / "other")
+    (site_packages / "torch.py").touch()  # The hook reacts to the name only.
+    command = "env", "-C", str(tmp_path), python, "-c", "import torch; print('trained')"
+    worker = processes.loscar("worker", "--", *command, PYTHONPATH="")
+    assert worker.wait() == ConfigError.exit_code
+    assert worker.out == ""
+    assert f"LOSCAR is not installed for {python}" in worker.err
+    assert "pip install" in worker.err
+    assert f" {ROOT}\n" in worker.err
+    assert "Traceback" not in worker.err
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the check reads /proc")
+def test_process_without_the_variables_is_reported_while_it_runs(processes: Processes) -> None:
+    script = shlex.join([sys.executable, "-c", "import signal, torch; signal.pause()"])
+    worker = processes.loscar("worker", "--", "sh", "-c", f"env -i {script}; true")
+    wait_until(lambda: "has loaded PyTorch without LOSCAR" in worker.err, "the worker has warned")
