@@ -241,6 +241,7 @@ class WorkerReport:
         done: Whether the worker has stopped training and is waiting for the run to end.
         overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
         device: Device that holds the model, for display: "cpu" or the name of a GPU. Empty if unknown.
+        batch_fingerprint: A 64-bit hash of the worker's first batches, or 0 if it is unknown.
     """
 
     steps: int = 0
@@ -256,6 +257,7 @@ class WorkerReport:
     done: bool = False
     overhead_s: float = 0.0
     device: str = ""
+    batch_fingerprint: int = 0
 
 
 @dataclass(frozen=True, slots=True)

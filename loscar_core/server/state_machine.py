@@ -45,6 +45,7 @@ from loscar_core.protocol.model_layout import require_same_layout, require_same_
 from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.batch_comparison import warn_about_batches
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.quorum import Quorum
@@ -336,7 +337,10 @@ class ServerStateMachine(ServerState):
         if self.aggregator is not None:
             self.aggregator.weighting.work.on_heartbeat(member.name, report.steps, report.loss)
             committed_round = self.aggregator.aggregator_for(member).replica.position.round
+        has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
         member.stats.record_heartbeat(heartbeat, committed_round, self.now)
+        if has_new_fingerprint:
+            warn_about_batches(self, member)
         self.step_counter.on_report(member.stats.speed.steps, self.config.max_steps, self.limits.heartbeat_s, self.now)
         # A straggler has round numbers of its own, so it is sent the run's round separately.
         run_round = self.replica.position.round if member.straggler_aggregator and self.replica else 0

@@ -160,6 +160,8 @@ class Processes:
 
     def loscar(self, *arguments: str, cwd: Path | None = None, **environment: str) -> Process:
         """Start `loscar` with the given arguments."""
+        if "--" in arguments:  # A worker with a command writes the final model into its working directory.
+            cwd = cwd or self._directory
         return self._start(Process, [sys.executable, "-m", "loscar_cli", *arguments], cwd, environment)
 
     def shell(self, text: str, cwd: Path | None = None, **environment: str) -> Process:

@@ -563,10 +563,3 @@ def test_expected_error_of_a_script_is_one_message_and_one_hint(processes: Proce
     assert message.startswith("loscar: wrong model: ")
     assert hint == f"  {ModelMismatchError.hint}"
     assert "Traceback" not in worker.err
-
-
-def test_script_that_ends_before_the_run_is_pointed_to_fetch(processes: Processes, script: Path) -> None:
-    server = processes.server("--min-workers", "1")
-    worker = start_attached(processes, server, sys.executable, script, script.with_suffix(".pt"), "0", "1")
-    assert worker.wait() == 0, worker.err
-    assert "this worker's local model; download the global model with `loscar fetch`" in worker.err

@@ -127,11 +127,16 @@ def run_command(args: Namespace) -> int:
     from loscar._attach import startup
     from loscar._attach.attach import no_optimizer_step_error
     from loscar._attach.script_process import ATTACH_ENV_VAR
+    from loscar._attach.script_report import ScriptReport
     from loscar_cli.script_environment import startup_settings, warn_about_missing_hook
+    from loscar_cli.script_results.summary import log_final_model, resolve_model_path
     from loscar_proto.system.signals import ShutdownSignalHandler
 
     task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
-    if unsupported := (options.explicit_options(WorkerOptions, args).keys() | task_only) - {*COMMAND_OPTIONS}:
+    if unsupported := (options.explicit_options(WorkerOptions, args).keys() | task_only) - {
+        *COMMAND_OPTIONS,
+        "save_model",
+    }:
         raise ConfigError(f"{options.to_flag(min(unsupported))} applies only to a task, not to a command")
     join_options: dict[str, Any] = options.read_dataclass_options(WorkerOptions, args, *COMMAND_OPTIONS)
     servers = join_options.pop("servers")
@@ -148,6 +153,7 @@ def run_command(args: Namespace) -> int:
             "split_data": args.split_data,
             "exit_on_finish": args.exit_on_finish,
             "joined": str(joined_marker),
+            "final_model": {"path": resolve_model_path(args.save_model), "directory": str(Path.cwd())},
             "log_level": args.log_level,
             "startup": startup_settings(),
         }
@@ -179,4 +185,5 @@ def run_command(args: Namespace) -> int:
         if status in (0, 1) and joined_marker.exists():
             # If a LoscarError ended the script, the file contains the error's exit code.
             status = int(joined_marker.read_text(encoding="utf-8") or status)
+        log_final_model(ScriptReport(joined_marker.parent), succeeded=status == 0)
     return 128 - status if status < 0 else status

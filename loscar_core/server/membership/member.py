@@ -83,6 +83,7 @@ class OneTimeWarning(Enum):
     SLOW_STEPS = auto()
     DELAYS_ROUNDS = auto()
     STOP_DENIED = auto()
+    BATCHES = auto()
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "c2aecc55fff31f079faaf1c07963766b26ab25c92be5c886f027586afb2b2ce9"
+SHA256 = "1c42d10ecedfd31d1bbb49d72a989b5d93d56dbb429e87ab87c90dceebf9f6b6"

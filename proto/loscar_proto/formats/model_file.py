@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +54,16 @@ def encode_safetensors_header(
     return len(text).to_bytes(8, "little") + text
 
 
-def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, end_marker: str = "") -> None:
+def save_model(
+    path: Path,
+    layout: Layout,
+    vector: Floats,
+    buffers: Floats,
+    end_marker: str = "",
+    *,
+    aliases: Mapping[str, Iterable[str]] = {},
+    temp_path: Path | None = None,
+) -> None:
     """Write a model atomically. Equal models produce identical files.
 
     Args:
@@ -62,16 +72,22 @@ def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, end_
         vector: Flat float32 parameters in the layout's order.
         buffers: Flat float32 buffers in the layout's order.
         end_marker: For a final model, the run's ID and restart counter in hexadecimal; otherwise empty.
+        aliases: Further names under which a tied tensor is stored, by its name in the layout.
+        temp_path: The file that is written and then renamed to `path`. The default is safe for one writer at a time.
     """
     # Write the widest dtypes first, so that every tensor is aligned.
     tensors = sorted(
-        _persistent_tensors(layout, vector, buffers),
+        (
+            (replace(spec, name=name), values)
+            for spec, values in _persistent_tensors(layout, vector, buffers)
+            for name in (spec.name, *aliases.get(spec.name, ()))
+        ),
         key=lambda item: (-np.dtype(_file_dtype(item[0])).itemsize, item[0].name),
     )
     metadata = {"format": "pt"}  # Hugging Face's `from_pretrained` rejects other formats.
     if end_marker:
         metadata[_END_MARKER_KEY] = end_marker
-    with open_atomic(path) as file:
+    with open_atomic(path, temp_path=temp_path) as file:
         file.write(
             encode_safetensors_header(((spec.name, _file_dtype(spec), spec.shape) for spec, _ in tensors), metadata)
         )

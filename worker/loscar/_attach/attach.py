@@ -18,11 +18,13 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 from typing_extensions import Self
 
+from loscar._attach.batch_fingerprint import BatchFingerprinter
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.model_discovery import (
     find_model,
@@ -32,6 +34,7 @@ from loscar._attach.model_discovery import (
     record_optimizer_order,
     trainable_parameters,
 )
+from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
@@ -69,6 +72,7 @@ class AttachContext:
         split_data: Whether shuffled `DataLoader`s read the samples that the server assigns to this worker.
         options: Further keyword arguments for `loscar.join`.
         joined_marker: A file to create after joining, which informs the parent process.
+        on_join: Called with the session and its model after joining.
 
     Attributes:
         session: The session, or None before the first optimizer step.
@@ -82,12 +86,16 @@ class AttachContext:
         split_data: bool,
         options: dict[str, Any],
         joined_marker: Path | None = None,
+        on_join: Callable[[Session, nn.Module], None] = lambda *_: None,
     ) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._exit_on_finish = exit_on_finish
         self._options = options
         self._joined_marker = joined_marker
+        self._on_join = on_join
+        self._batches = BatchFingerprinter()
+        self._schedule = ScheduleCutOffCheck()
         self._step_optimizer: Optimizer | None = None  # Its steps count as local steps.
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
@@ -107,6 +115,9 @@ class AttachContext:
         return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
+        if self._splitter is None:  # With split data, only the batches from before joining can be identical.
+            self._batches.start()
+        self._schedule.start()
         pre_step_hook.add_listener(self._before_step)
         self._loader_patch.enter_context(record_optimizer_order())
         self._data.start()
@@ -118,6 +129,8 @@ class AttachContext:
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         pre_step_hook.remove_listener(self._before_step)
+        self._batches.close()
+        self._schedule.close()
         self._loader_patch.close()
         self._data.close()
         run_finished = exc_type is RunFinishedExit
@@ -221,6 +234,9 @@ class AttachContext:
             for p in frozen:
                 p.requires_grad_(False)
         log.info("%s joined run %s with %s", self.session.name, self.session.run_name, type(model).__name__)
+        self._batches.on_join(self.session)
+        self._schedule.on_join(self.session)
+        self._on_join(self.session, model)
         if self._joined_marker is not None:
             self._joined_marker.write_bytes(b"")  # Also clears the exit code of an earlier, failed attempt.
 

@@ -9,12 +9,19 @@ import signal
 import sys
 import threading
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 
+from torch import nn
+
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
+from loscar._attach.final_model import FinalModelWriter
+from loscar._attach.script_report import ScriptReport
+from loscar._attach.written_files import observe_written_files
 from loscar._sync.log_handler import TqdmLogHandler
+from loscar.session import Session
 from loscar_core.errors import LoscarError, SessionFailedError
 
 log = logging.getLogger("loscar.worker")
@@ -33,7 +40,8 @@ def attach_process() -> None:
     logging.getLogger("loscar").propagate = False  # Otherwise a script that configures logging shows lines twice.
     logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
     joined_marker = Path(settings.pop("joined"))
-    attached = AttachContext(None, joined_marker=joined_marker, **settings)
+    on_join = partial(_keep_results, ScriptReport(joined_marker.parent), **settings.pop("final_model"))
+    attached = AttachContext(None, joined_marker=joined_marker, on_join=on_join, **settings)
     attached.__enter__()
 
     pid = os.getpid()  # Forked children inherit both handlers and must ignore them.
@@ -55,11 +63,6 @@ def attach_process() -> None:
     def at_exit() -> None:
         if attached.session is not None and os.getpid() == pid:
             error = exit_watcher.find_failure()
-            if error is None and not attached.session.finished:
-                log.warning(
-                    "the script ended before the run, so any model that it saved is this worker's local model; "
-                    "download the global model with `loscar fetch`"
-                )
             try:
                 attached.__exit__(type(error) if error else None, error, None)
             except LoscarError as exit_error:
@@ -76,6 +79,17 @@ def attach_process() -> None:
         signal.signal(signal.SIGTERM, on_sigterm)
     # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
     threading._register_atexit(at_exit)  # type: ignore[attr-defined]
+
+
+def _keep_results(
+    report: ScriptReport, session: Session, model: nn.Module, *, path: str | None, directory: str
+) -> None:
+    """Record the files that the script writes, and save the final model when it arrives, before a crash can lose it."""
+    observe_written_files(report.add_written_file)
+    participant = session._participant
+    if participant is not None:  # Of several ranks, only the first has the global model.
+        writer = FinalModelWriter(participant.client, model, Path(path) if path else None, Path(directory), report)
+        participant.on_final_model = writer.write
 
 
 def _needs_traceback(error: LoscarError) -> bool:

@@ -66,7 +66,9 @@ class WorkerOptions:
     metadata: str | None = option(
         None, "further settings that all workers must share; KEY= excludes one from the comparison", "KEY=VALUE[,…]"
     )
-    save_model: Path | None = option(None, "write the final model here", "FILE")
+    save_model: Path | None = option(
+        None, "write the final model here (default for COMMAND: a new loscar-model.safetensors)", "FILE"
+    )
     save_local_model: Path | None = option(None, "write the local model from before the final round here", "FILE")
     rounds_log: Path | None = option(None, "write a JSON line here for every round", "FILE")
     evaluation: Path | None = option(None, "", "FILE")

@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from typing import Any
 
@@ -49,12 +49,14 @@ class Participant:
         client: Synchronizes the model with the servers.
         closed: Whether the worker has left the run.
         unflattens_on_close: Whether `close` gives each parameter its own memory again.
+        on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
     """
 
     def __init__(self, client: ShardedClient) -> None:
         self.client = client
         self.closed = False
         self.unflattens_on_close = True
+        self.on_final_model: Callable[[], None] = lambda: None
         self._flat_model = client.flat_model
         self._data_cursors = client.primary_runner.connection.data_cursors
         self._pid = os.getpid()
@@ -115,6 +117,8 @@ class Participant:
         result = self.client.advance()
         if self._flat_model.versions != model_versions:
             self._flat_model.constraints.apply()
+        if self.client.finished:
+            self.on_final_model()
         return result
 
     def _wait(self, versions: MailboxVersions) -> None:
@@ -297,6 +301,7 @@ class Participant:
             return
         self.disconnect(reason, detail)
         if self.client.finished:
+            self.on_final_model()
             self.client.free_final_model()  # First, because unflattening temporarily needs more memory.
         # With unmerged updates, the model must stay flat so that a later `state_dict` can merge them.
         if self.unflattens_on_close and self.client.is_fully_merged:

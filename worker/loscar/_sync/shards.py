@@ -171,14 +171,22 @@ class ShardedSync:
         """Whether the model includes every update that has arrived."""
         return all(sync.is_fully_merged for sync in self.model_syncs)
 
-    def restore_final_model(self, *, keep_parameters: bool) -> bool:
-        """Load the final global model again, if the run ended with one, and return whether that changed the model."""
+    def final_model(self) -> tuple[Floats, Floats] | None:
+        """Return the final global parameters and buffers, which must not be changed, or None if there are none."""
         run_ends = [sync.run_end for sync in self.model_syncs]
         vectors = [run_end.vector for run_end in run_ends if run_end is not None and run_end.vector is not None]
         buffers = None if run_ends[0] is None else run_ends[0].buffers
         if len(vectors) < len(run_ends) or buffers is None:
+            return None
+        return _concatenate(vectors), buffers
+
+    def restore_final_model(self, *, keep_parameters: bool) -> bool:
+        """Load the final global model again, if the run ended with one, and return whether that changed the model."""
+        final = self.final_model()
+        if final is None:
             return False
-        return self.flat_model.restore(None if keep_parameters else _concatenate(vectors), buffers)
+        vector, buffers = final
+        return self.flat_model.restore(None if keep_parameters else vector, buffers)
 
     def free_final_model(self) -> None:
         """Free the host copy of the final global model. Call this only after the connections have closed."""
@@ -389,6 +397,11 @@ class ShardedClient(ShardedSync):
     def set_address(self, servers: str) -> None:
         for runner, addresses in zip(self._runners, parse_servers(servers), strict=True):
             runner.connection.servers = addresses
+
+    def report_batch_fingerprint(self, fingerprint: int) -> None:
+        """Send the 64-bit fingerprint of the worker's first batches to the server, which compares it with others."""
+        self.stats.batch_fingerprint = fingerprint
+        self.primary_runner.send_heartbeat()
 
     def copy_global_model(self) -> tuple[Floats, Floats]:
         """Return copies of the global model's parameters and buffers, as flat float32 arrays."""

@@ -99,6 +99,7 @@ class TrainingStats:
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
         draining: Whether the worker has stopped training and waits for the end of the run.
         losses: The recent training losses.
+        batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
 
     def __init__(self, clock: Callable[[], float], device: str = "") -> None:
@@ -109,6 +110,7 @@ class TrainingStats:
         self.overhead_s = 0.0
         self.draining = False
         self.losses = LossMeter()
+        self.batch_fingerprint = 0
         self._progress: ProgressEstimator | None = None  # Set when training starts.
         self._clock_at_run_start_s = 0.0
         self._joined_s = 0.0
@@ -198,4 +200,5 @@ class TrainingStats:
             done=self.draining and is_primary,
             overhead_s=self.overhead_s,
             device=self.device,
+            batch_fingerprint=self.batch_fingerprint if is_primary else 0,
         )

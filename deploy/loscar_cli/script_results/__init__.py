@@ -1,0 +1,1 @@
+"""Checks and reports what `loscar worker -- COMMAND` has saved, after the command has ended."""

@@ -1,0 +1,41 @@
+"""Finds workers whose data wastes their work, by comparing the fingerprints of their first batches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from loscar_core.protocol.messages import LogMessage
+from loscar_core.server.membership.member import Member, OneTimeWarning
+from loscar_core.server.phases.base import ServerState
+
+MAX_NAMED_WORKERS = 4
+
+
+def warn_about_batches(server: ServerState, member: Member) -> None:
+    """Warn in the logs of the server and the workers concerned if the batches of `member` conflict with others'.
+
+    Only connected workers are compared, because a restarted worker may repeat the batches of its previous process.
+    """
+    fingerprint = member.stats.report.batch_fingerprint
+    others = [m for m in server.members.workers() if m is not member and m.stats.report.batch_fingerprint]
+    concerned = [m for m in others if m.stats.report.batch_fingerprint == fingerprint]
+    if not concerned:
+        return
+    text = (
+        f"workers {_list_names([member, *concerned])} train on identical batches, so they only repeat each other's "
+        "work. Divide the script's work with `loscar server --steps N`, divide its data with `loscar worker "
+        "--split-data`, or give each worker a different seed"
+    )
+    unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
+    if unwarned:
+        server.warn(text)
+    for recipient in unwarned:
+        server.send(recipient, LogMessage(text))
+
+
+def _list_names(members: Sequence[Member]) -> str:
+    """Return the names of at least two members as an English list of bounded length."""
+    names = [member.name for member in members]
+    if len(names) > MAX_NAMED_WORKERS:
+        names[MAX_NAMED_WORKERS - 1 :] = [f"{len(names) - MAX_NAMED_WORKERS + 1} more"]
+    return f"{', '.join(names[:-1])} and {names[-1]}"

@@ -1,0 +1,164 @@
+"""Summarizes a script's first batches in one number, by which the server finds workers that train on the same data.
+
+The fingerprint is taken where every data pipeline ends: at the inputs of the outermost modules. Those inputs can also
+be constants, such as masks, so they count only if the second step has inputs that the first step did not have.
+Otherwise, and if the modules are called from compiled code, the first gradient serves as the fingerprint. It is equal
+only on workers that have the same initial weights too, which a fixed seed usually gives them.
+
+Inputs are observed through `Module._compiled_call_impl`. A global forward hook would miss keyword arguments, and
+`torch.compile` would trace it. The attribute is reset for the duration of each call, so the compiler does not see it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import is_dataclass
+from hashlib import blake2b
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from loscar._sync.shards import ShardedClient
+from loscar._torch.optimizer_hooks import pre_step_hook
+from loscar.session import Session
+
+MAX_SAMPLED_VALUES = 1024
+"""Number of evenly spaced values by which a tensor is represented."""
+
+MAX_INPUT_DEPTH = 4
+"""Number of nested containers in which tensors are looked for."""
+
+MAX_GRADIENT_TENSORS = 16
+
+MIN_DISTINCT_GRADIENT_VALUES = 8
+"""A gradient with fewer distinct values, such as that of a few scalars under an L1 loss, can be equal by chance."""
+
+_recorders: dict[int, BatchFingerprinter] = {}
+"""The fingerprinters that currently observe inputs, by the ID of their thread."""
+
+
+class BatchFingerprinter:
+    """Observes the first two steps of the calling thread, and reports their fingerprint to the server."""
+
+    def __init__(self) -> None:
+        self._thread_id = 0
+        self._client: ShardedClient | None = None
+        self._steps_at_join = 0
+        self._inputs: list[bytes] = []  # A digest of each observed call.
+        self._num_first_step_inputs: int | None = None  # Set by the first optimizer step.
+        self._gradient: bytes | None = None
+
+    def start(self) -> None:
+        """Start observing. Call this before adding the listener of optimizer steps that joins the run."""
+        self._thread_id = threading.get_ident()
+        pre_step_hook.add_listener(self._before_step)
+        self._set_observing(observing=True)
+
+    def on_join(self, session: Session) -> None:
+        """Continue with the second step, if the first was observed and this rank talks to the server."""
+        if self._num_first_step_inputs is None or session._participant is None:
+            self.close()
+            return
+        self._client = session._participant.client
+        self._steps_at_join = session.steps
+        self._set_observing(observing=True)
+
+    def close(self) -> None:
+        pre_step_hook.remove_listener(self._before_step)
+        self._set_observing(observing=False)
+
+    def _set_observing(self, *, observing: bool) -> None:
+        if observing:
+            _recorders[self._thread_id] = self
+        elif _recorders.get(self._thread_id) is self:
+            del _recorders[self._thread_id]
+        _update_interception()
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        if self._num_first_step_inputs is None:
+            self._num_first_step_inputs = len(self._inputs)
+            self._gradient = _digest_gradient(optimizer)
+            self._set_observing(observing=False)
+        elif self._client is not None and self._client.steps > self._steps_at_join:
+            first = self._inputs[: self._num_first_step_inputs]
+            second = self._inputs[self._num_first_step_inputs :]
+            if first and not second and self._client.steps == self._steps_at_join + 1:
+                return  # This is another optimizer of the first step.
+            inputs_vary = first and not set(second) <= set(first)
+            self._report(b"".join(self._inputs) if inputs_vary else self._gradient)
+
+    def _report(self, summary: bytes | None) -> None:
+        self.close()
+        if summary and self._client is not None:
+            self._client.report_batch_fingerprint(int.from_bytes(blake2b(summary, digest_size=8).digest(), "little"))
+
+    @_disable_dynamo
+    def record_call(self, inputs: object) -> None:
+        """Record the data among a module's inputs. Activations are left out, because they depend on the weights."""
+        with suppress(Exception):  # Tensors under `vmap` or on the meta device, for example, have no readable values.
+            tensors = [tensor for tensor in _iter_tensors(inputs) if tensor.grad_fn is None]
+            if any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing():
+                return
+            # Rounding hides most differences between the arithmetic of two machines.
+            samples = [_sample(tensor) for tensor in tensors if not isinstance(tensor, nn.Parameter)]
+            if samples:
+                self._inputs.append(_digest(s.bfloat16() if s.is_floating_point() else s for s in samples))
+
+
+def _update_interception() -> None:
+    nn.Module._compiled_call_impl = _observe_call if _recorders else None
+
+
+def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    """Call `module`, and record its inputs unless it is being evaluated. The calls inside it are not intercepted."""
+    if torch.compiler.is_compiling():
+        return module._call_impl(*args, **kwargs)
+    recorder = _recorders.get(threading.get_ident())
+    if recorder is not None and torch.is_grad_enabled() and not torch.jit.is_tracing():
+        recorder.record_call((args, kwargs))
+    nn.Module._compiled_call_impl = None
+    try:
+        return module._call_impl(*args, **kwargs)
+    finally:
+        _update_interception()
+
+
+def _iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
+    """Yield the dense tensors in nested lists, tuples, mappings and dataclasses."""
+    if isinstance(value, Tensor):
+        if value.layout is torch.strided and not value.is_nested:
+            yield value
+        return
+    if is_dataclass(value):
+        value = getattr(value, "__dict__", {})
+    if isinstance(value, Mapping):
+        value = [value[key] for key in sorted(value, key=str)]
+    if isinstance(value, list | tuple) and depth <= MAX_INPUT_DEPTH:
+        for item in value:
+            yield from _iter_tensors(item, depth + 1)
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    """Return at most `MAX_SAMPLED_VALUES` values of a tensor as a flat tensor on the CPU."""
+    stride = (1 + tensor.numel() // MAX_SAMPLED_VALUES) | 1  # An odd stride does not stay in one column.
+    return tensor.detach().reshape(-1)[::stride].cpu()
+
+
+def _digest(samples: Iterable[Tensor]) -> bytes:
+    return blake2b(repr([sample.tolist() for sample in samples]).encode(), digest_size=8).digest()
+
+
+def _digest_gradient(optimizer: Optimizer) -> bytes | None:
+    """Return a digest of the optimizer's gradients, or None if they say too little about the batch."""
+    gradients = [p.grad for group in optimizer.param_groups for p in group["params"]]
+    with suppress(Exception):  # A tensor subclass may not support these operations.
+        samples = [_sample(gradient).float() for gradient in list(_iter_tensors(gradients))[-MAX_GRADIENT_TENSORS:]]
+        values = torch.cat(samples)
+        if values.isfinite().all() and values.unique().numel() >= MIN_DISTINCT_GRADIENT_VALUES:
+            return _digest(samples)
+    return None

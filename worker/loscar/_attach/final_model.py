@@ -1,0 +1,111 @@
+"""Writes the run's final model to a file, in the process of `loscar worker -- COMMAND` that talks to the server.
+
+The values come from the worker's copy of the global model, so the script may do anything to its module after the run.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from uuid import uuid4
+
+from torch import nn
+
+from loscar._attach.script_report import FinalModelRecord, ScriptReport
+from loscar._sync.shards import ShardedClient
+from loscar._torch.module_wrappers import unwrapped_name
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_proto.formats.model_file import save_model
+
+DEFAULT_FILE_STEM = "loscar-model"
+
+
+class FinalModelWriter:
+    """Writes the final model of one session.
+
+    Args:
+        client: The worker's connection to the run.
+        model: The module that has joined the run.
+        path: The file to write or replace. If None, a new file is created in `directory`.
+        directory: The working directory of `loscar worker`.
+        report: Receives the result.
+    """
+
+    def __init__(
+        self, client: ShardedClient, model: nn.Module, path: Path | None, directory: Path, report: ScriptReport
+    ) -> None:
+        self._client = client
+        self._path = path
+        self._directory = directory
+        self._report = report
+        self._aliases = _find_aliases(model)
+        self._written: tuple[int, int] | None = None  # The file's inode and modification time after the last write.
+
+    def write(self) -> None:
+        """Write the model, unless an earlier call has done so and the script has left that file alone."""
+        if self._written is not None and self._written == self._file_version():
+            return
+        final = self._client.final_model()
+        error = ""
+        try:
+            self._path = self._save(final, self._path, self._directory)
+        except OSError as first_error:
+            error = f"{self._path or self._directory} cannot be written: {first_error.strerror or first_error}"
+            self._path = None
+            with suppress(OSError):  # A temporary directory is a poor place for a model, but better than none.
+                self._path = self._save(final, None, Path(tempfile.gettempdir()))
+        self._written = self._file_version()
+        layout = self._client.flat_model.layout
+        record = FinalModelRecord(
+            path=str(self._path or ""),
+            error=error,
+            parameters=[spec.name for spec in layout.parameters],
+            is_global=final is not None,
+            is_complete={spec.name for spec in layout.frozen} <= {spec.name for spec in layout.buffers},
+        )
+        self._report.set_final_model(record)
+
+    def _save(self, final: tuple[Floats, Floats] | None, path: Path | None, directory: Path) -> Path:
+        """Save `final`, or else the local model, to `path` or else a new file in `directory`. Return the file."""
+        model = self._client.flat_model
+        vector, buffers = final or (model.read_parameters(), model.read_buffers())
+        end_marker = self._client.end_marker if final else ""
+        target = path or _create_new_file(directory)
+        temp_path = target.with_name(f"{target.name}.{uuid4().hex}.part")  # Workers may have the same --save-model.
+        try:
+            save_model(target, model.layout, vector, buffers, end_marker, aliases=self._aliases, temp_path=temp_path)
+        except BaseException:
+            if path is None:
+                target.unlink()
+            raise
+        return target
+
+    def _file_version(self) -> tuple[int, int] | None:
+        """Return a value that changes if the script replaces the file, or None if the file does not exist."""
+        if self._path is None or not self._path.exists():
+            return None
+        status = self._path.stat()
+        return status.st_ino, status.st_mtime_ns
+
+
+def _create_new_file(directory: Path) -> Path:
+    """Create an empty file with the first default name that is free, even if other workers do so at the same time."""
+    for number in count(1):
+        path = directory / f"{DEFAULT_FILE_STEM}{'' if number == 1 else f'-{number}'}.safetensors"
+        with suppress(FileExistsError):
+            path.touch(exist_ok=False)
+            return path
+    raise AssertionError("unreachable")
+
+
+def _find_aliases(module: nn.Module) -> dict[str, list[str]]:
+    """Return the further names of each tied tensor, which `load_state_dict` requires, by the tensor's first name."""
+    names: dict[int, list[str]] = {}
+    for name, tensor in (
+        *module.named_parameters(remove_duplicate=False),
+        *module.named_buffers(remove_duplicate=False),
+    ):
+        names.setdefault(id(tensor), []).append(unwrapped_name(module, name))
+    return {first: others for first, *others in names.values() if others}
