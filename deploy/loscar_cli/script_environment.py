@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -24,8 +25,13 @@ log = logging.getLogger("loscar")
 
 MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.2, 5.0
 
-HOOK_PATH_SUFFIX = b"/_attach/startup/sitecustomize.py"
-"""The start-up hook maps its own file into memory, which marks its process and the forked children."""
+HOOK_PATH_SUFFIX = "/_attach/startup/sitecustomize.py"
+"""The start-up hook keeps its own file open, which marks its process and the forked children."""
+
+MISSING_HOOK_HINT = (
+    "keep the variables PYTHONPATH and LOSCAR_* (no `env -i` or `python -S`), and install LOSCAR in the script's "
+    "environment"
+)
 
 
 def startup_settings() -> dict[str, Any]:
@@ -55,7 +61,7 @@ def _find_requirement(distribution: metadata.Distribution) -> str:
 
 
 @contextmanager
-def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) -> Iterator[None]:
+def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) -> Iterator[threading.Event]:
     """Within this block, warn once if a process of the command loads PyTorch without the start-up hook.
 
     The command keeps running, because that process may only prepare data. This needs Linux's `/proc`.
@@ -63,8 +69,12 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
     Args:
         command_pid: The command's process, which is watched together with its descendants.
         has_joined: Returns whether any process has joined the run, which ends the watching.
+
+    Yields:
+        An event that is set with the warning.
     """
     stopped = threading.Event()
+    warned = threading.Event()
 
     def watch() -> None:
         interval_s = MIN_POLL_INTERVAL_S
@@ -72,17 +82,18 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
             if (pid := next(filter(_has_torch_without_hook, _process_tree(command_pid)), None)) is not None:
                 log.warning(
                     "process %d of the command has loaded PyTorch without LOSCAR, so it cannot join and would train "
-                    "alone. Keep the variables PYTHONPATH and LOSCAR_* (no `env -i` or `python -S`), and install "
-                    "LOSCAR in the script's environment",
+                    "alone; %s",
                     pid,
+                    MISSING_HOOK_HINT,
                 )
+                warned.set()
                 return
             interval_s = min(1.05 * interval_s, MAX_POLL_INTERVAL_S)
 
     thread = threading.Thread(target=watch, name="loscar-hook-check", daemon=True)
     thread.start()
     try:
-        yield
+        yield warned
     finally:
         stopped.set()
         thread.join()
@@ -102,11 +113,15 @@ def _process_tree(root: int) -> list[int]:
 
 
 def _has_torch_without_hook(pid: int) -> bool:
-    def is_unhooked() -> bool:
-        mapped_files = Path(f"/proc/{pid}/maps").read_bytes()
-        return b"libtorch_python" in mapped_files and HOOK_PATH_SUFFIX not in mapped_files
+    process = Path(f"/proc/{pid}")
+
+    def has_torch() -> bool:
+        return b"libtorch_python" in (process / "maps").read_bytes()
+
+    def has_hook() -> bool:
+        return any(os.path.realpath(file).endswith(HOOK_PATH_SUFFIX) for file in (process / "fd").iterdir())
 
     try:
-        return is_unhooked() and is_unhooked()  # The list is cut short if the process exits while it is being read.
+        return has_torch() and not has_hook() and has_torch()  # The process may exit between two checks.
     except OSError:
         return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 import subprocess
@@ -10,6 +11,7 @@ import venv
 from pathlib import Path
 
 import pytest
+import torch
 from processes import Processes, wait_until
 
 from loscar_core.errors import ConfigError
@@ -62,20 +64,25 @@ def test_pth_file_imports_nothing_in_other_processes(installed_python: str) -> N
 @pytest.mark.slow
 def test_environment_without_loscar_stops_with_an_install_command(processes: Processes, tmp_path: Path) -> None:
     python, site_packages = make_environment(tmp_path / "other")
-    (site_packages / "torch.py").touch()  # The hook reacts to the name only.
-    command = "env", "-C", str(tmp_path), python, "-c", "import torch; print('trained')"
-    worker = processes.loscar("worker", "--", *command, PYTHONPATH="")
+    (site_packages / "borrowed.pth").write_text(str(Path(torch.__file__).parents[1]))
+    command = python, "-c", "import torch; print('trained')"
+    worker = processes.loscar("worker", "--", *command, cwd=tmp_path, PYTHONPATH="")
     assert worker.wait() == ConfigError.exit_code
     assert worker.out == ""
     assert f"LOSCAR is not installed for {python}" in worker.err
     assert "pip install" in worker.err
     assert f" {ROOT}\n" in worker.err
     assert "Traceback" not in worker.err
+    assert "without LOSCAR" not in worker.err, "the process had the hook until it exited"
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the check reads /proc")
-def test_process_without_the_variables_is_reported_while_it_runs(processes: Processes) -> None:
-    script = shlex.join([sys.executable, "-c", "import signal, torch; signal.pause()"])
+def test_process_without_the_variables_is_reported_while_it_runs(processes: Processes, tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    script = shlex.join([sys.executable, "-c", f"import torch; open({str(pipe)!r}).read()"])
     worker = processes.loscar("worker", "--", "sh", "-c", f"env -i {script}; true")
     wait_until(lambda: "has loaded PyTorch without LOSCAR" in worker.err, "the worker has warned")
+    pipe.write_text("")
+    assert worker.wait() == ConfigError.exit_code
+    assert "PYTHONPATH" in worker.err.splitlines()[-1]

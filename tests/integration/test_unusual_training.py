@@ -69,6 +69,17 @@ def test_backward_pass_with_optimizer_steps_counts_once(processes: Processes, re
         assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), final)
 
 
+@pytest.mark.slow
+def test_exit_on_finish_leaves_the_backward_pass_with_the_final_model(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--rounds", "3")
+    model = Scaled()
+    with step_in_backward(model), loscar.attach(server.address, exit_on_finish=True):
+        while True:
+            model(torch.randn(2, 3)).square().mean().backward()
+            final = nn.utils.parameters_to_vector(model.parameters())
+    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), final)
+
+
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_postponed_action_runs_once_after_all_gradients(reentrant: bool) -> None:
     model = Scaled(reentrant=reentrant)

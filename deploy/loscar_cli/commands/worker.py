@@ -128,7 +128,7 @@ def run_command(args: Namespace) -> int:
     from loscar._attach.attach import no_optimizer_step_error
     from loscar._attach.script_process import ATTACH_ENV_VAR
     from loscar._attach.script_report import ScriptReport
-    from loscar_cli.script_environment import startup_settings, warn_about_missing_hook
+    from loscar_cli.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
     from loscar_cli.script_results.summary import log_final_model, resolve_model_path
     from loscar_proto.system.signals import ShutdownSignalHandler
 
@@ -178,9 +178,14 @@ def run_command(args: Namespace) -> int:
             if signum != signal.SIGINT:  # The terminal already sends SIGINT to the child.
                 process.send_signal(signum)
 
-        with ShutdownSignalHandler(forward_signal), warn_about_missing_hook(process.pid, joined_marker.exists):
+        with (
+            ShutdownSignalHandler(forward_signal),
+            warn_about_missing_hook(process.pid, joined_marker.exists) as lacks_hook,
+        ):
             status = process.wait()
         if status == 0 and not joined_marker.exists():
+            if lacks_hook.is_set():
+                raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
             raise no_optimizer_step_error()
         if status in (0, 1) and joined_marker.exists():
             # If a LoscarError ended the script, the file contains the error's exit code.

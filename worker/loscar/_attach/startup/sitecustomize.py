@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import importlib.util
 import json
-import mmap
 import os
 import shlex
 import shutil
@@ -24,11 +23,6 @@ from typing import Any, NoReturn
 
 class TorchImportHook:
     """An import finder that delegates to the other finders, and calls `attach_process` after torch is imported."""
-
-    def __init__(self) -> None:
-        # `loscar worker` looks for this file in the memory map of a process to find out whether the hook is installed.
-        with open(__file__, "rb") as file:
-            self._marker = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -80,6 +74,7 @@ if sys.version_info < (3, 12):
 # the variable cannot join, and `loscar worker` reports it because it has no hook.
 if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHook" for finder in sys.meta_path):
     sys.meta_path.insert(0, TorchImportHook())
+    os.open(__file__, os.O_RDONLY)  # Never closed: `loscar worker` recognizes a process with the hook by this file.
 # This module shadows any other sitecustomize module, so import that one too.
 sys.path[:] = [entry for entry in sys.path if Path(entry or ".").resolve() != Path(__file__).resolve().parent]
 _this_module = sys.modules.pop(__name__)
