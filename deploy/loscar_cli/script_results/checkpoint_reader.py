@@ -95,7 +95,7 @@ def _read_strided(tensor: SavedTensor) -> NDArray[Any]:
     span = 1 + sum((length - 1) * stride for length, stride in zip(tensor.shape, tensor.strides, strict=True))
     values = _read_values(tensor, 0, span)
     strides = [stride * values.itemsize for stride in tensor.strides]
-    return np.ndarray(tensor.shape, values.dtype, values, 0, strides).reshape(-1)
+    return np.ravel(np.ndarray(tensor.shape, values.dtype, values, 0, strides))
 
 
 def read_tensors(path: Path) -> dict[str, SavedTensor]:

@@ -12,7 +12,7 @@ Inputs are observed through `Module._compiled_call_impl`. A global forward hook 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from hashlib import blake2b
@@ -116,14 +116,15 @@ def _update_interception() -> None:
 
 def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     """Call `module`, and record its inputs unless it is being evaluated. The calls inside it are not intercepted."""
+    call: Callable[..., Any] = module._call_impl
     if torch.compiler.is_compiling():
-        return module._call_impl(*args, **kwargs)
+        return call(*args, **kwargs)
     recorder = _recorders.get(threading.get_ident())
-    if recorder is not None and torch.is_grad_enabled() and not torch.jit.is_tracing():
+    if recorder is not None and torch.is_grad_enabled() and not torch._C._is_tracing():
         recorder.record_call((args, kwargs))
     nn.Module._compiled_call_impl = None
     try:
-        return module._call_impl(*args, **kwargs)
+        return call(*args, **kwargs)
     finally:
         _update_interception()
 
@@ -159,6 +160,6 @@ def _digest_gradient(optimizer: Optimizer) -> bytes | None:
     with suppress(Exception):  # A tensor subclass may not support these operations.
         samples = [_sample(gradient).float() for gradient in list(_iter_tensors(gradients))[-MAX_GRADIENT_TENSORS:]]
         values = torch.cat(samples)
-        if values.isfinite().all() and values.unique().numel() >= MIN_DISTINCT_GRADIENT_VALUES:
+        if values.isfinite().all() and len(set(values.tolist())) >= MIN_DISTINCT_GRADIENT_VALUES:
             return _digest(samples)
     return None
