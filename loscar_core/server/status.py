@@ -337,7 +337,7 @@ def build_status(
     )
 
 
-_REPORT_FIELDS = [spec.name for spec in fields(WorkerReport)]
+_REPORT_FIELDS = [spec.name for spec in fields(WorkerReport) if spec.name != "batch_fingerprint"]
 
 
 def _member_status(
