@@ -114,6 +114,17 @@ def test_run_that_ends_first_leaves_the_final_model(
     assert named_file(processes, server, worker) == tmp_path / expected
 
 
+def test_script_that_converts_its_model_before_the_run_ends_gets_the_final_model(
+    processes: Processes, tmp_path: Path
+) -> None:
+    server = processes.server("--min-workers", "1", "--linger", "200s", "--wire-dtype", "float32")
+    worker = start(processes, server, tmp_path, "save(model.half().state_dict(), 'half.pt'); model[2] = nn.Identity()")
+    assert worker.wait(WAIT_S) == 0, worker.err
+    final = load_file(named_file(processes, server, worker))
+    torch.testing.assert_close(final["2.bias"].half(), torch.load(tmp_path / "half.pt")["2.bias"])
+    assert WARNING not in worker.err
+
+
 def test_ranks_of_torchrun_leave_one_file(processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", "1", "--linger", "200s")
     torchrun = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"

@@ -63,6 +63,9 @@ def attach_process() -> None:
     def at_exit() -> None:
         if attached.session is not None and os.getpid() == pid:
             error = exit_watcher.find_failure()
+            if not (attached.session.finished or attached.session.closed):
+                # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
+                attached.session._flat_model.reclaim_parameters()
             try:
                 attached.__exit__(type(error) if error else None, error, None)
             except LoscarError as exit_error:

@@ -195,6 +195,19 @@ class FlatModel:
                     )
                 p.data = _independent_view(storage, start, p.shape).copy_(p.data)
 
+    def reclaim_parameters(self) -> None:
+        """Undo casts and moves of the parameters, and accept any structure, because the module's owner is done with it.
+
+        The flat tensors still hold the values from before such a change.
+        """
+        self.change_detector.disable()
+        for p, spec, (storage_index, start) in zip(
+            self._parameters, self.layout.parameters, self.storage_offsets, strict=True
+        ):
+            storage = self.storages[storage_index]
+            if (p.shape, p.dtype, p.device) != (spec.shape, storage.dtype, storage.device):
+                p.data = _independent_view(storage, start, torch.Size(spec.shape))
+
     # --- selections -----------------------------------------------------------------------------------------
 
     def select(self, indices: Indices | slice | None) -> PreparedSelection:

@@ -39,7 +39,11 @@ class ModelChangeDetector:
         }
         self._checksums: dict[int, int] = {}  # Of unfrozen parameters, by id.
         self._checks_since_unfreeze = 0
+        self._is_enabled = True
         self._record_structure()
+
+    def disable(self) -> None:
+        self._is_enabled = False
 
     def _record_structure(self) -> None:
         """Record the module's current parameters and submodules as the baseline for later checks."""
@@ -65,6 +69,8 @@ class ModelChangeDetector:
         Raises:
             ModelChangedError: If the module trains a tensor that is not averaged, or has lost an averaged tensor.
         """
+        if not self._is_enabled:
+            return
         if not self._is_structure_unchanged():
             self._check_structure()
             self._record_structure()
