@@ -254,7 +254,10 @@ def to_arguments(settings: Mapping[str, Any]) -> list[str]:
 
 
 TIMEOUT_OPTIONS = ("start_delay", "worker_timeout", "round_timeout", "recovery_timeout")
-LENGTH_OPTIONS = ("duration", "max_steps", "rounds")
+LENGTH_OPTIONS = ("steps", "split_work", "duration", "max_steps", "rounds")
+SERVER_ONLY_OPTIONS = ("shard", "steps", "split_work")
+"""Options of a run that commands with their own server and built-in tasks do not offer."""
+
 TASK_OPTIONS = ("task", "data_dir", "lr", "partition")
 
 

@@ -28,6 +28,7 @@ class SavedState:
         data: The samples of each split dataset that remain to be processed.
         pending_stop_reason: Reason of a stop request that has not ended the run yet; otherwise empty.
         lost_progress: Reason, by worker name, why a worker's last local training is missing from the final model.
+        next_micro_batch: Number of the micro-batch at which a run that splits a script's work continues.
 
     Raises:
         MalformedMessageError: If the sizes of the arrays do not match the layout.
@@ -45,6 +46,7 @@ class SavedState:
     data: tuple[DataAssignment, ...] = ()
     pending_stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
+    next_micro_batch: int = 0
 
     def __post_init__(self) -> None:
         vector, buffers, layout = self.replica.vector, self.replica.buffers, self.layout

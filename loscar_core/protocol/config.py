@@ -71,6 +71,7 @@ class RunConfig:
         aggregation: None means `ADAPTIVE` for LOSCAR-SGD, and `MEAN` for the other methods, whose papers use the mean.
         local_steps: Steps from a merge to the next update (N). With None, a worker sends after `sync_interval_s`.
         overlap_steps: Steps from an update to its merge (Q). With 0, rounds block; with None, it is merged on arrival.
+        split_work: Whether all workers run the same loop, and each computes only some of its micro-batches.
         name: Name of the run as the user gave it; empty if the run has only an ID.
         generation: Increases with each rollback or extension of the run. A state of an earlier generation never
             replaces one of a later generation, even if it has more rounds.
@@ -130,6 +131,8 @@ class RunConfig:
         None, "end after this much run time", "TIME", exclusive_minimum=0, maximum=MAX_DURATION_S
     )
     max_steps: int | None = option(None, "end when one worker has taken this many steps", "N", minimum=1)
+    steps: int | None = option(None, "split the work of a script that takes this many steps", "N", minimum=1)
+    split_work: bool = option(False, "like --steps, for a Trainer or Lightning, which know their steps")
     eval_every: int = option(
         0, "evaluate the workers' average every N rounds; 0 disables this", "N", name="eval_every", minimum=0
     )
@@ -144,6 +147,10 @@ class RunConfig:
         check_bounds(self)
         if self.shard.index and (self.rounds, self.duration_s, self.max_steps) != (None, None, None):
             raise ConfigError("only shard 0 ends a run: give --rounds, --duration and --max-steps to its server")
+        if self.steps is not None:
+            object.__setattr__(self, "split_work", True)
+        if self.split_work and self.max_steps is not None:
+            raise ConfigError("--max-steps counts each worker's own steps, so it cannot end a run that splits work")
         if self.local_steps == 0 and self.overlap_steps == 0:
             raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
         if len(self.method) > MAX_METHOD_LENGTH:
@@ -197,7 +204,7 @@ class RunConfig:
             elapsed_s: Run time in seconds.
             steps: Highest number of optimizer steps of any worker.
         """
-        limits = ((rounds, self.rounds), (elapsed_s, self.duration_s), (steps, self.max_steps))
+        limits = ((rounds, self.rounds), (elapsed_s, self.duration_s), (steps, self.max_steps or self.steps))
         fractions = [done / limit for done, limit in limits if limit is not None]
         return min(1.0, max(0.0, *fractions)) if fractions else None
 

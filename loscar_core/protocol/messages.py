@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import Payload
 from loscar_core.compression.lossless import pack, unpack
+from loscar_core.data.micro_batch_schedule import MicroBatchAssignment, MicroBatchReport
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
@@ -269,12 +270,14 @@ class Heartbeat:
         round: Last round that the worker has merged into its model.
         report: The worker's metrics.
         data: The worker's assigned samples in each dataset that is split among the workers.
+        micro_batches: The position of the worker's loop, if the run splits a script's work and the worker still trains.
     """
 
     timestamp_ns: int
     round: int
     report: WorkerReport = field(default_factory=WorkerReport)
     data: tuple[DataAssignment, ...] = ()
+    micro_batches: MicroBatchReport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -556,6 +559,7 @@ class HeartbeatReply:
         steps: Highest number of optimizer steps of any worker.
         round: For a straggler, the last committed synchronous round; otherwise 0.
         data: The updated assignment for each dataset in the heartbeat.
+        micro_batches: The worker's next micro-batches, if the heartbeat reported a position.
     """
 
     timestamp_ns: int
@@ -563,6 +567,7 @@ class HeartbeatReply:
     steps: int = 0
     round: int = 0
     data: tuple[DataAssignment, ...] = ()
+    micro_batches: MicroBatchAssignment | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from loscar_core.data.micro_batch_schedule import MIN_MICRO_BATCH_S, MicroBatchAssignment, MicroBatchScheduler
 from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import (
     LoscarError,
@@ -85,6 +86,7 @@ class ServerStateMachine(ServerState):
         self.terms = TermTracker(self.limits, saved.term)
         self.quorum = Quorum(self.limits, self.terms)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
+        self.micro_batches = MicroBatchScheduler(2 * self.limits.heartbeat_s, saved.next_micro_batch)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
         self.config = replace(self.config, generation=saved.config.generation)
@@ -197,6 +199,7 @@ class ServerStateMachine(ServerState):
                 data=self.data_dispatcher.export_state(),
                 pending_stop_reason="" if is_finished or self.stop_request is None else self.stop_request.reason,
                 lost_progress=dict(self.lost_progress),
+                next_micro_batch=self.micro_batches.position,
             )
 
     def on_message(
@@ -348,9 +351,22 @@ class ServerStateMachine(ServerState):
             self.data_dispatcher.on_progress_report(member.worker_id, usage, self.now) for usage in heartbeat.data
         )
         num_pending = self.handler.num_workers_awaited_by(member)
-        self.send(member, HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.steps, run_round, data))
+        assignment = self._assign_micro_batches(member, heartbeat)
+        self.send(member, HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.steps, run_round, data, assignment))
         if report.done and self.handler.all_workers_done():
             self._stop("all workers have finished training")
+
+    def _assign_micro_batches(self, member: Member, heartbeat: Heartbeat) -> MicroBatchAssignment | None:
+        report = heartbeat.micro_batches
+        if report is None:
+            self.micro_batches.on_leave(member.worker_id)
+            return None
+        assignment = self.micro_batches.on_report(member.worker_id, report, self.now)
+        # The script's step can be far ahead of the number of steps that any one worker has computed.
+        self.step_counter.steps = max(self.step_counter.steps, self.micro_batches.position // report.per_step)
+        if self.aggregator is not None:
+            self.aggregator.weighting.work_per_step[member.name] = 1 / max(report.compute_s, MIN_MICRO_BATCH_S)
+        return assignment
 
     def _on_stop_request(self, member: Member, request: StopRun) -> None:
         """Stop the run if the member may ask for that, or if it only reports an end that was decided otherwise."""

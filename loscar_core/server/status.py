@@ -283,6 +283,8 @@ def build_status(
         progress = 1.0
     elif elapsed_s >= 0:
         progress = machine.config.progress(rounds, elapsed_s, machine.steps)
+        if machine.micro_batches.progress is not None:
+            progress = max(progress or 0.0, machine.micro_batches.progress)
     received_buckets = _count_received_buckets(open_round)
     members = machine.members.workers()
     work_fractions = (

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from loscar_core.data.micro_batch_schedule import MicroBatchAssignment
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
@@ -197,10 +198,12 @@ class HeartbeatAcked:
     Attributes:
         timestamp_ns: Timestamp of the heartbeat, for measuring the round-trip time.
         data: Replies to the dataset reports in the heartbeat.
+        micro_batches: Reply to the position of the training loop in the heartbeat.
     """
 
     timestamp_ns: int
     data: tuple[DataAssignment, ...] = ()
+    micro_batches: MicroBatchAssignment | None = None
 
 
 @dataclass(frozen=True, slots=True)

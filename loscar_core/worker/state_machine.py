@@ -427,7 +427,7 @@ class WorkerStateMachine:
                 return self._open_round(message.plan, message.elapsed_s, message.pause_ms)
             case HeartbeatReply():
                 self._progress.on_heartbeat_reply(message)
-                return [HeartbeatAcked(message.timestamp_ns, message.data)]
+                return [HeartbeatAcked(message.timestamp_ns, message.data, message.micro_batches)]
             case RosterChange():
                 self._on_roster_change(message)
             case Welcome():

@@ -23,7 +23,7 @@ from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "b9a6a043",
+    "messages": "cc1942d6",
     "values": "3fa97871",
     "indices": "fb9d4a83",
     "selections": "734574ae",

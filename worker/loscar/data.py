@@ -89,7 +89,7 @@ class AssignedBatchSampler:
         with self._condition:
             pass_number = cursor.begin_loader_pass(batch_size=self.batch_size, **pass_options)
         for num_yielded in range(max_batches):
-            if num_yielded and self._client.finished:
+            if num_yielded and self._client.finished and max_batches == UNBOUNDED_RANGE_END:
                 return
             if pass_number != cursor.num_passes:
                 raise ConfigError(f"two loaders read the dataset {spec.name!r} at the same time").with_hint(

@@ -87,6 +87,7 @@ class Session:
         self._deferred_steps = 0  # Calls of `step` that are not counted yet, or -1 if the optimizer's step came first.
         self._has_uncounted_step = False  # Whether an optimizer has stepped since the last call of `step`.
         self._keeps_edits = False  # Whether the loop may be applying its weight constraints to the final model.
+        self._is_step_skipped = False  # Whether the optimizer's current step leaves the model unchanged.
         self._is_in_block = False
         self._training_thread = threading.get_ident()
         # This also keeps the session and its optimizer hook alive if the caller drops the result of `join`.
@@ -197,7 +198,10 @@ class Session:
         return True
 
     def _count_step(self, loss: Tensor | float | None = None) -> None:
-        if self._properties.finished:
+        if self._is_step_skipped:
+            if self._participant is not None and not self._properties.finished:
+                self._participant.skip_step()
+        elif self._properties.finished:
             self._backend.restore_final_model(keep_parameters=False)
         else:
             self._backend.step(loss)
@@ -836,6 +840,11 @@ class Session:
             >>> is_distant = session.rtt_s is not None and session.rtt_s > 0.1
         """
         return self._properties.rtt_s
+
+    @property
+    def _run_splits_work(self) -> bool:
+        """Whether the server assigns micro-batches. With several ranks, all of them must read this property."""
+        return self._call("join", lambda participant: participant.run_splits_work)
 
     @property
     def _incarnation(self) -> bytes:

@@ -26,7 +26,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_json_option(parser, "print the summary as JSON, progress on standard error")
     options.add_emulated_worker_options(parser)
     options.add_task_options(parser, per_worker=True)
-    options.add_run_config(parser, "shard")
+    options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
     options.add_timeout_options(parser)
     options.add_dataclass_options(parser.add_argument_group("Ray cluster"), RayOptions)
 

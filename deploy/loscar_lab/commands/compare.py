@@ -63,7 +63,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_json_option(parser, "print the results as JSON, progress on standard error")
     options.add_emulated_worker_options(parser, link=False)
     options.add_task_options(parser, per_worker=True)
-    options.add_run_config(parser, *_VARIED_OPTIONS, "shard")
+    options.add_run_config(parser, *_VARIED_OPTIONS, *options.SERVER_ONLY_OPTIONS)
     options.add_timeout_options(parser)
 
 

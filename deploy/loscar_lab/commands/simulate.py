@@ -30,7 +30,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_json_option(parser, "print the summary as JSON")
     options.add_emulated_worker_options(parser)
     options.add_task_options(parser, per_worker=True)
-    options.add_run_config(parser, "shard")
+    options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
 
 
 def run(args: Namespace) -> int:

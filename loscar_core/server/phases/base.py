@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator
 
 from loscar_core.backports import StrEnum
+from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import DivergedError, JoinUrlRevokedError, LoscarError
 from loscar_core.protocol.config import RunConfig
@@ -87,6 +88,7 @@ class ServerState:
         handler: The handler of the current phase.
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
+        micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
         step_counter: The largest step count that any worker has reported.
         now: Server time of the current event, in seconds.
         effects: The actions for the I/O layer, such as messages to send, that the current event has produced so far.
@@ -106,6 +108,7 @@ class ServerState:
         self.terms = TermTracker(limits)
         self.quorum = Quorum(limits, self.terms)
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
+        self.micro_batches = MicroBatchScheduler(2 * limits.heartbeat_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
 
@@ -207,6 +210,9 @@ class ServerState:
         else:
             self.data_dispatcher.on_leave(member.worker_id)
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
+        num_held = self.micro_batches.on_leave(member.worker_id, may_return=not permanently)
+        if num_held:
+            self.warn(f"worker {member.name} held about {num_held} micro-batches, which no other worker will train")
         if permanently:
             self.quorum.on_member_left(member)
         self.handler.on_member_left(member, permanently=permanently)

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "1c42d10ecedfd31d1bbb49d72a989b5d93d56dbb429e87ab87c90dceebf9f6b6"
+SHA256 = "63e0bee41ad1c30deca0f84c82ecea8ca61b0f917ca80a851299a1abbe02a71b"

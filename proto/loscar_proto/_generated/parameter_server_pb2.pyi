@@ -184,7 +184,7 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "coordinates", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "eval_every", "method", "shard", "name", "aggregation", "generation", "generation_round")
+    __slots__ = ("seed", "density", "coordinates", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "eval_every", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
     COORDINATES_FIELD_NUMBER: _ClassVar[int]
@@ -205,6 +205,8 @@ class RunConfig(_message.Message):
     AGGREGATION_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     GENERATION_ROUND_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_WORK_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
     seed: int
     density: float
     coordinates: int
@@ -225,7 +227,9 @@ class RunConfig(_message.Message):
     aggregation: str
     generation: int
     generation_round: int
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., eval_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ...) -> None: ...
+    split_work: bool
+    steps: int
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., eval_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position")
@@ -371,17 +375,47 @@ class DataAssignment(_message.Message):
     requested: int
     def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., low_watermark: _Optional[int] = ..., trained: _Optional[_Iterable[int]] = ..., assigned: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
 
+class MicroBatchReport(_message.Message):
+    __slots__ = ("total_steps", "per_step", "position", "frontier", "num_queued", "compute_s", "skip_s", "lookahead_s")
+    TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    PER_STEP_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    FRONTIER_FIELD_NUMBER: _ClassVar[int]
+    NUM_QUEUED_FIELD_NUMBER: _ClassVar[int]
+    COMPUTE_S_FIELD_NUMBER: _ClassVar[int]
+    SKIP_S_FIELD_NUMBER: _ClassVar[int]
+    LOOKAHEAD_S_FIELD_NUMBER: _ClassVar[int]
+    total_steps: int
+    per_step: int
+    position: int
+    frontier: int
+    num_queued: int
+    compute_s: float
+    skip_s: float
+    lookahead_s: float
+    def __init__(self, total_steps: _Optional[int] = ..., per_step: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., num_queued: _Optional[int] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ...) -> None: ...
+
+class MicroBatchAssignment(_message.Message):
+    __slots__ = ("frontier", "numbers")
+    FRONTIER_FIELD_NUMBER: _ClassVar[int]
+    NUMBERS_FIELD_NUMBER: _ClassVar[int]
+    frontier: int
+    numbers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, frontier: _Optional[int] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
+
 class Heartbeat(_message.Message):
-    __slots__ = ("timestamp_ns", "round", "report", "data")
+    __slots__ = ("timestamp_ns", "round", "report", "data", "micro_batches")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
+    MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     round: int
     report: WorkerReport
     data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
-    def __init__(self, timestamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ...) -> None: ...
+    micro_batches: MicroBatchReport
+    def __init__(self, timestamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., micro_batches: _Optional[_Union[MicroBatchReport, _Mapping]] = ...) -> None: ...
 
 class SnapshotChunk(_message.Message):
     __slots__ = ("kind", "offset", "total", "values", "deflated_size")
@@ -570,18 +604,20 @@ class Commit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., async_applied: _Optional[_Union[InclusionTable, _Mapping]] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "data")
+    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "data", "micro_batches")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
+    MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     pending_workers: int
     steps: int
     round: int
     data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
-    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ...) -> None: ...
+    micro_batches: MicroBatchAssignment
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., micro_batches: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ...) -> None: ...
 
 class LogMessage(_message.Message):
     __slots__ = ("text",)
@@ -676,7 +712,7 @@ class AllReduceResult(_message.Message):
     def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "next_micro_batch")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -693,6 +729,7 @@ class SavedState(_message.Message):
     DATA_FIELD_NUMBER: _ClassVar[int]
     LOST_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     PENDING_STOP_REASON_FIELD_NUMBER: _ClassVar[int]
+    NEXT_MICRO_BATCH_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
@@ -702,7 +739,8 @@ class SavedState(_message.Message):
     data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
     lost_progress: _containers.ScalarMap[str, str]
     pending_stop_reason: str
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ...) -> None: ...
+    next_micro_batch: int
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., next_micro_batch: _Optional[int] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
     __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down")

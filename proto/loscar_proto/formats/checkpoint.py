@@ -173,6 +173,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         data=map(assignment_to_pb, saved.data),
         lost_progress=saved.lost_progress,
         pending_stop_reason=saved.pending_stop_reason,
+        next_micro_batch=saved.next_micro_batch,
     )
 
 
@@ -191,6 +192,7 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
         data=tuple(map(assignment_from_pb, message.data)),
         pending_stop_reason=message.pending_stop_reason,
         lost_progress=dict(message.lost_progress),
+        next_micro_batch=check_at_most(message.next_micro_batch, "micro-batch number"),
     )
 
 

@@ -17,15 +17,14 @@ from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils.data import IterableDataset
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
+from loscar._attach.loader_watcher import LoaderWatcher
+from loscar._attach.loop_gate import LoopGate
 from loscar._attach.model_discovery import (
     find_model,
     has_stepped,
@@ -100,7 +99,8 @@ class AttachContext:
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
         self._synced_ids: set[int] = set()  # Ids of the averaged parameters.
-        self._data = _TrainingDataWatcher(self._should_end_epoch)
+        self._gate: LoopGate | None = None
+        self._data = LoaderWatcher(lambda: self._gate)
         self._splitter = DataLoaderSplitter(lambda: self.session) if split_data else None
         self._loader_patch = ExitStack()
 
@@ -120,6 +120,7 @@ class AttachContext:
         self._schedule.start()
         pre_step_hook.add_listener(self._before_step)
         self._loader_patch.enter_context(record_optimizer_order())
+        self._gate = LoopGate()
         self._data.start()
         if self._splitter is not None:
             self._loader_patch.enter_context(self._splitter.patch_data_loaders())
@@ -133,6 +134,10 @@ class AttachContext:
         self._schedule.close()
         self._loader_patch.close()
         self._data.close()
+        if self._gate is not None:
+            self._gate.close()
+            if error is None:
+                self._gate.check_step_count()
         run_finished = exc_type is RunFinishedExit
         if self.session is not None:
             self.session.__exit__(*((None, None, None) if run_finished else (exc_type, error, traceback)))
@@ -151,9 +156,9 @@ class AttachContext:
         if optimizer is not self._step_optimizer and optimizer not in self._unrelated:
             self._on_other_optimizer(optimizer, self.session)
         if optimizer is self._step_optimizer:
-            self._data.on_optimizer_step()
             if self._splitter is not None and self.session.steps == DATA_SPLIT_WARNING_STEP:
                 self._splitter.warn_if_unused()
+            self._start_gate_if_needed(self.session, optimizer)
         if self._exit_on_finish and self.session.finished and optimizer not in self._unrelated:
             raise RunFinishedExit
 
@@ -164,17 +169,19 @@ class AttachContext:
             assert self.session is not None
             self.session._after_step(optimizer)
 
-    def _should_end_epoch(self) -> bool:
-        """Return whether the run has finished, and if so restore the final model.
-
-        The library may save the model after the epoch, and forward passes change running statistics even without an
-        optimizer step.
-        """
-        if self.session is None or not self.session.finished:
-            return False
-        if self.session._ranks is None:  # Ranks may call this at different times.
-            self.session._restore_final_model()
-        return True
+    def _start_gate_if_needed(self, session: Session, optimizer: Optimizer) -> None:
+        """Begin to skip passes if the run splits the script's work or has finished."""
+        if self._gate is None:
+            if session.finished:
+                self._gate = LoopGate()
+                self._gate.start(session, optimizer)
+        elif self._gate.has_started:
+            return
+        elif session._run_splits_work:
+            self._gate.start(session, optimizer, split_data=self._splitter is not None)
+        else:
+            self._gate.close()  # Training runs without any patches until the run has finished.
+            self._gate = None
 
     def _on_other_optimizer(self, optimizer: Optimizer, session: Session) -> None:
         """Handle a step of an optimizer other than the one whose steps count as the worker's training steps.
@@ -239,6 +246,7 @@ class AttachContext:
         self._on_join(self.session, model)
         if self._joined_marker is not None:
             self._joined_marker.write_bytes(b"")  # Also clears the exit code of an earlier, failed attempt.
+        self._start_gate_if_needed(self.session, optimizer)
 
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
@@ -274,9 +282,12 @@ def attach(
     Use this for a library whose training loop you cannot change. The model joins just before the first optimizer step,
     together with the models of all other optimizers that exist by then. Each optimizer step counts as a local step.
 
-    After the run has finished, the model keeps the final global values, and training `DataLoader`s yield only one batch
-    per epoch so that the loop ends quickly. If the loop ends first, the block waits for the end of the run on exit, as
-    `with loscar.join(...)` does.
+    If the server was started with `--steps` or `--split-work`, this worker computes only the micro-batches that the
+    server assigns to it (docs/guides/split-work.md).
+
+    After the run has finished, the model keeps the final global values. The loop takes its remaining steps without
+    computing them or loading their batches, so it soon reaches its own evaluation and saving code. If the loop ends
+    first, the block waits for the end of the run on exit, as `with loscar.join(...)` does.
 
     Args:
         servers: The server addresses, in any form that `loscar.join` accepts. None uses the environment variable
@@ -306,49 +317,6 @@ def attach(
         True
     """
     return AttachContext(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
-
-
-class _TrainingDataWatcher:
-    """Patches `DataLoader` iterators to learn which datasets are used for training, and to cut their epochs short.
-
-    Args:
-        should_end_epoch: Returns whether training epochs should end. An epoch still yields one batch, because libraries
-            may fail on an empty epoch.
-
-    Attributes:
-        latest: The dataset that was read most recently, or None.
-    """
-
-    def __init__(self, should_end_epoch: Callable[[], bool]) -> None:
-        self._should_end_epoch = should_end_epoch
-        self.latest: Any = None
-        self._training_datasets: list[Any] = []
-        self._original_next = _BaseDataLoaderIter.__next__
-
-    def start(self) -> None:
-        def next_batch(iterator: _BaseDataLoaderIter) -> Any:
-            dataset = iterator._dataset
-            # A sampler without a length repeats forever, and its consumer does not expect an end.
-            is_finite = isinstance(dataset, IterableDataset) or hasattr(iterator._index_sampler, "__len__")
-            # Evaluation runs with gradients disabled.
-            is_training = torch.is_grad_enabled() and any(dataset is known for known in self._training_datasets)
-            may_end = is_finite and is_training and iterator._num_yielded > 0
-            if may_end and self._should_end_epoch():
-                raise StopIteration
-            self.latest = dataset
-            return self._original_next(iterator)
-
-        _BaseDataLoaderIter.__next__ = next_batch  # type: ignore[method-assign, assignment]
-
-    def on_optimizer_step(self) -> None:
-        """Mark the most recently read dataset as training data."""
-        if self.latest is not None and all(self.latest is not dataset for dataset in self._training_datasets):
-            self._training_datasets.append(self.latest)
-
-    def close(self) -> None:
-        _BaseDataLoaderIter.__next__ = self._original_next  # type: ignore[method-assign]
-        self._training_datasets.clear()
-        self.latest = None
 
 
 __all__ = ["AttachContext", "attach"]

@@ -50,6 +50,7 @@ class Participant:
         closed: Whether the worker has left the run.
         unflattens_on_close: Whether `close` gives each parameter its own memory again.
         on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
+        splits_work: Whether the training loop computes only the micro-batches that the server assigns to it.
     """
 
     def __init__(self, client: ShardedClient) -> None:
@@ -57,6 +58,7 @@ class Participant:
         self.closed = False
         self.unflattens_on_close = True
         self.on_final_model: Callable[[], None] = lambda: None
+        self.splits_work = False
         self._flat_model = client.flat_model
         self._data_cursors = client.primary_runner.connection.data_cursors
         self._pid = os.getpid()
@@ -73,6 +75,12 @@ class Participant:
         """Whether the worker has not left, and this is the process that joined rather than a forked child."""
         return not self.closed and os.getpid() == self._pid
 
+    @property
+    def run_splits_work(self) -> bool:
+        """Whether the server was started with `--steps` or `--split-work`."""
+        config = self.client.status.config
+        return config is not None and config.split_work
+
     def join(self) -> None:
         """Connect to the servers, receive the initial model, and block until the run has started."""
         self.client.connect(WaitLogger(self.client).log_if_due)
@@ -86,6 +94,11 @@ class Participant:
         self._require_local_model()
         client = self.client
         stats = client.stats
+        if not stats.steps and self.run_splits_work and not self.splits_work:
+            raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
+                "join with `loscar worker -- COMMAND`, loscar.attach or a LoscarCallback, or start the server without "
+                "--steps and --split-work"
+            )
         started_s = time.perf_counter()
         idle_before_s = stats.idle_s
         client.record_step()
@@ -95,6 +108,11 @@ class Participant:
         self._synchronize()
         self._progress_log.log_if_due()
         stats.overhead_s += time.perf_counter() - started_s - (stats.idle_s - idle_before_s)
+
+    def skip_step(self) -> None:
+        """Merge and contribute as after a step, without counting one."""
+        self._require_local_model()
+        self._synchronize()
 
     def interrupt(self) -> None:
         self._interrupted = True

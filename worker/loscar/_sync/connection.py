@@ -234,7 +234,8 @@ class Connection:
             self.download_progress = self.engine.download_progress
             report = replace(self._make_report(), rtt_s=self.rtt_s)
             heartbeat = self.engine.make_heartbeat(time.monotonic_ns(), report)
-            self._send(replace(heartbeat, data=self.data_cursors.make_report(heartbeat.timestamp_ns)))
+            data = self.data_cursors.make_report(heartbeat.timestamp_ns)
+            self._send(replace(heartbeat, data=data, micro_batches=self.data_cursors.report_micro_batches()))
 
     def start_all_reduce(self, call: AllReduce) -> None:
         """Start an all-reduce, replacing any unfinished one. It is resent on reconnection until it has a reply."""
@@ -470,8 +471,10 @@ class Connection:
             match effect:
                 case SendMessage(message):
                     self._send(message)
-                case HeartbeatAcked(timestamp_ns, data):
+                case HeartbeatAcked(timestamp_ns, data, micro_batches):
                     self.rtt_s = (time.monotonic_ns() - timestamp_ns) / 1e9
+                    if micro_batches is not None:
+                        self.data_cursors.on_micro_batches(micro_batches)
                     if self.data_cursors.on_reply(timestamp_ns, data):
                         self.send_heartbeat()
                 case AggregateUpdate(plan=plan) if self._outbox is not None:

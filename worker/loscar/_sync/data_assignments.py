@@ -7,7 +7,9 @@ training thread consumes samples. The I/O thread reports them in heartbeats and 
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 
+from loscar_core.data.micro_batch_schedule import MicroBatchAssignment, MicroBatchCursor, MicroBatchReport
 from loscar_core.data.sample_cursor import DataCursor
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import ConfigError
@@ -19,11 +21,17 @@ class DataCursorTable:
     Attributes:
         condition: Guards the cursors, and is notified when new assignments arrive.
         by_name: The cursor that holds this state for each dataset, keyed by the dataset's name.
+        micro_batches: The worker's micro-batches in a run that splits a script's work.
+        make_micro_batch_report: Describes the loop's position in such a run; None while the worker does not train.
+        awaits_micro_batches: Whether the worker has asked for micro-batches and the reply is outstanding.
     """
 
     def __init__(self) -> None:
         self.condition = threading.Condition()
         self.by_name: dict[str, DataCursor] = {}
+        self.micro_batches = MicroBatchCursor()
+        self.make_micro_batch_report: Callable[[], MicroBatchReport] | None = None
+        self.awaits_micro_batches = False
         self._pending_heartbeat_ns = 0  # Timestamp of the report that awaits its reply, or 0.
 
     def cursor_for_dataset(self, spec: DataAssignment, batch_size: int) -> DataCursor:
@@ -50,6 +58,7 @@ class DataCursorTable:
     def release_untrained_samples(self) -> None:
         """Give all untrained samples back to the server, because this worker takes no more steps."""
         with self.condition:
+            self.make_micro_batch_report = None
             for cursor in self.by_name.values():
                 cursor.release_untrained_samples()
 
@@ -73,6 +82,18 @@ class DataCursorTable:
                 self.by_name[reply.name].on_reply(reply)
             self.condition.notify_all()
             return any(cursor.should_request_samples() for cursor in self.by_name.values())
+
+    def report_micro_batches(self) -> MicroBatchReport | None:
+        """Return the position of the training loop for a heartbeat, or None if the worker needs no micro-batches."""
+        with self.condition:
+            return None if self.make_micro_batch_report is None else self.make_micro_batch_report()
+
+    def on_micro_batches(self, assignment: MicroBatchAssignment) -> None:
+        """Store the micro-batches that a heartbeat reply assigns."""
+        with self.condition:
+            self.micro_batches.on_assignment(assignment)
+            self.awaits_micro_batches = False
+            self.condition.notify_all()
 
     def on_disconnect(self) -> None:
         """Stop expecting a reply to the last report of used samples, because the stream has ended."""

@@ -19,6 +19,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from typing_extensions import Self
 
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
+from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
 from loscar._join import join
 from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
@@ -41,8 +42,10 @@ class LoscarCallback(TrainerCallback):
     `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved. Each
     checkpoint also gets a file `loscar.pt`, with which `train(resume_from_checkpoint=True)` resumes as the same worker.
 
-    If the run has a fixed length, the learning rate schedule spans the run instead of `max_steps`. Each worker shuffles
-    the data in a different order. A trainer with several processes is one worker.
+    If the server was started with `--split-work`, the workers share the trainer's own steps, data order and schedule,
+    and each computes only some of the micro-batches. Otherwise each worker shuffles the data in a different order, and
+    if the run has a fixed length, the learning rate schedule spans the run instead of `max_steps`. A trainer with
+    several processes is one worker.
 
     Use the callback as a context manager around `train()`, because the trainer does not report exceptions to callbacks.
     An exception that leaves the block closes the session and is reported to the server. Without the block, the session
@@ -84,6 +87,7 @@ class LoscarCallback(TrainerCallback):
         self._options = options
         self._split_data = split_data
         self._global_model_scope = ExitStack()  # Open while the module holds the global model.
+        self._gate: LoopGate | None = None
         self._stopped = False  # Whether this worker has taken its last step.
         self._start = 0, 0.0  # The trainer's step and the run's progress at the time of joining.
         self._bar: tqdm[Any] | None = None
@@ -99,6 +103,7 @@ class LoscarCallback(TrainerCallback):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._close_gate()
         self._global_model_scope.__exit__(exc_type, error, traceback)
         if self.session is not None:
             self.session.__exit__(exc_type, error, traceback)
@@ -108,6 +113,7 @@ class LoscarCallback(TrainerCallback):
     ) -> None:
         if args.deepspeed:
             raise ConfigError("a trainer with DeepSpeed cannot join: it trains copies of the parameters")
+        self._close_gate()
         self._global_model_scope.close()
         if self.session is not None:
             self.session.close()
@@ -125,6 +131,9 @@ class LoscarCallback(TrainerCallback):
         self._stopped = False
         self._start = state.global_step, self.progress or 0.0
         self._bar = None
+        self._gate = start_gate_if_splitting(self.session, kwargs["optimizer"], split_data=self._split_data)
+        if self._gate is not None:  # All workers follow the trainer's own data order and schedule.
+            return
         sampler = get_sampler(loader)
         if self._split_data:
             splitter = DataLoaderSplitter(lambda: self.session, assume_training=True)
@@ -135,6 +144,10 @@ class LoscarCallback(TrainerCallback):
             sampler.initial_seed += 1_000_003 * self.session.slot  # A large stride, because the epoch is added too.
         if isinstance(kwargs["lr_scheduler"], LambdaLR):
             self._stretch_schedule(kwargs["lr_scheduler"], state.max_steps)
+
+    def _close_gate(self) -> None:
+        if self._gate is not None:
+            self._gate.close()
 
     def _stretch_schedule(self, scheduler: LambdaLR, steps: int) -> None:
         """Stretch a schedule that was made for `steps` steps over the length of the run."""
@@ -157,8 +170,9 @@ class LoscarCallback(TrainerCallback):
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         assert self.session is not None
         self.session.step()
-        self._update_progress_bar(state)
-        if self.session.finished:  # Evaluate and save as the trainer does after its last step.
+        if self._gate is None:
+            self._update_progress_bar(state)
+        if self._gate is None and self.session.finished:  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
@@ -217,6 +231,7 @@ class LoscarCallback(TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        self._close_gate()
         if self.session is not None:
             self._finish()
             self.session.close()  # Keep the best model if the trainer has loaded it.

@@ -12,6 +12,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
+from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
 from loscar._join import join
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
@@ -22,7 +23,8 @@ class LoscarCallback(Callback):
     """A Lightning callback that joins a run when training starts and stops the trainer when the run finishes.
 
     If the trainer stops first, the worker stays in the run until it finishes, so `fit` returns with the final global
-    model. The entire `LightningModule` is averaged. A trainer with several processes is one worker.
+    model. The entire `LightningModule` is averaged. A trainer with several processes is one worker. If the server was
+    started with `--split-work`, each worker computes only some of the trainer's micro-batches.
 
     The trainer validates and saves the global model rather than this worker's local model, except that
     `save_weights_only=True` saves the local model. Checkpoints include the session's state, so
@@ -68,7 +70,8 @@ class LoscarCallback(Callback):
         self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self._options = options
         self._splitter = DataLoaderSplitter(lambda: self.session, assume_training=True) if split_data else None
-        self._loader_patch = ExitStack()
+        self._patches = ExitStack()
+        self._gate: LoopGate | None = None
         self._optimizer_steps = 0
         self._global_model_scope = ExitStack()  # Open while the module holds the global model.
         self._is_validating = False
@@ -80,7 +83,7 @@ class LoscarCallback(Callback):
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if self._splitter is not None and stage == TrainerFn.FITTING:
-            self._loader_patch.enter_context(self._splitter.patch_data_loaders())
+            self._patches.enter_context(self._splitter.patch_data_loaders())
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.world_size > 1 and not isinstance(trainer.strategy, DDPStrategy):
@@ -96,6 +99,9 @@ class LoscarCallback(Callback):
         metadata |= self._options.get("metadata") or {}
         self.session = join(self._servers, pl_module, state_dict=state, **{**self._options, "metadata": metadata})
         self._optimizer_steps = trainer.global_step
+        self._gate = start_gate_if_splitting(self.session, trainer.optimizers[0], split_data=self._splitter is not None)
+        if self._gate is not None:
+            self._patches.callback(self._gate.close)
         trainer.should_stop = trainer.should_stop or self.session.finished
 
     def on_train_batch_end(
@@ -108,7 +114,7 @@ class LoscarCallback(Callback):
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         # Lightning has divided the loss by the number of accumulated batches.
         self.session.step(loss=loss * trainer.accumulate_grad_batches if isinstance(loss, Tensor) else None)
-        if self.session.finished:
+        if self._gate is None and self.session.finished:
             trainer.should_stop = True
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -134,13 +140,13 @@ class LoscarCallback(Callback):
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._is_validating = False
-        self._loader_patch.close()
+        self._patches.close()
         self._global_model_scope.__exit__(type(exception), exception, exception.__traceback__)
         if self.session is not None:
             self.session.__exit__(type(exception), exception, exception.__traceback__)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        self._loader_patch.close()
+        self._patches.close()
         if self.session is not None:
             self.session.close()
 

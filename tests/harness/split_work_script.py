@@ -1,0 +1,222 @@
+"""Training scripts of several kinds that know nothing about LOSCAR, for runs that split their work.
+
+Usage: split_work_script.py KIND OUTPUT [SECONDS_PER_PASS]
+
+Each takes `STEPS` optimizer steps. It saves its model and a record of what it computed and logged in OUTPUT.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, TensorDataset
+
+STEPS = 48
+ACCUMULATION = 3
+BATCH_SIZE = 8
+
+record: dict[str, list[Any]] = {"trained": [], "losses": [], "rates": []}
+
+
+def record_batch(batch: float) -> None:
+    """Record a trained batch. After batch number `MEET_AT`, wait until a second worker has trained as many."""
+    record["trained"].append(batch)
+    if str(len(record["trained"])) == os.environ.get("MEET_AT"):  # The run is too short for a slowly starting peer.
+        Path(f"{os.getpid()}.started").touch()
+        while len(list(Path().glob("*.started"))) < 2:
+            time.sleep(0.01)
+
+
+class Network(nn.Module):
+    """A regression model that records the first input value of each batch that gives it a gradient."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = nn.Sequential(nn.Linear(4, 16), nn.Tanh(), nn.Dropout(0.1))
+        self.head = nn.Linear(16, 1)
+        self.body.register_forward_hook(self._observe)
+
+    @staticmethod
+    @torch._compile._disable_dynamo
+    def _observe(_: nn.Module, inputs: tuple[Tensor], output: Tensor) -> None:
+        if output.requires_grad:
+            time.sleep(SECONDS_PER_PASS)  # The speed of this machine.
+            batch = inputs[0][0, 0].item()
+            output.register_hook(lambda gradient: record_batch(batch) if gradient.any() else None)
+
+    def forward(self, inputs: Tensor, labels: Tensor | None = None) -> Any:
+        outputs = self.head(self.body(inputs))[:, 0]
+        return outputs if labels is None else {"loss": functional.mse_loss(outputs, labels), "logits": outputs}
+
+
+def make_data(length: int) -> tuple[Tensor, Tensor]:
+    inputs = torch.randn(length, 4)
+    return inputs, inputs.sum(1)
+
+
+def random_offsets(model: Network, output: Path) -> None:
+    """A learning rate that is set by hand, random offsets, a gradient scaler and clipping, and its own resuming."""
+    inputs, targets = make_data(1_000_000)
+    optimizer = torch.optim.AdamW(model.parameters())
+    scaler = torch.amp.GradScaler("cpu")
+    first_step = 0
+    if "RESUME" in os.environ:
+        first_step, state = torch.load(os.environ["RESUME"])
+        optimizer.load_state_dict(state)
+    device = model.head.weight.device
+    for step in range(first_step, STEPS):
+        optimizer.param_groups[0]["lr"] = 0.05 * (1 - step / STEPS)
+        record["rates"].append(optimizer.param_groups[0]["lr"])
+        if step == STEPS // 4:
+            torch.save((step, optimizer.state_dict()), output.with_suffix(".resume"))
+            print("saved a checkpoint", flush=True)
+        for _ in range(ACCUMULATION):
+            offsets = torch.randint(len(inputs), (BATCH_SIZE,))
+            loss = model(inputs[offsets].to(device), targets[offsets].to(device))["loss"] / ACCUMULATION
+            record["losses"].append(loss.item())
+            # Overflows make the scaler omit a step: before joining, and later only on the machine that computes it.
+            scaler.scale(loss * (float("inf") if step in (0, 20) else 1.0)).backward()
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+
+
+def stream(model: Network, _: Path) -> None:
+    """A sequential stream, two optimizers, and direct calls of the submodules."""
+
+    def batches() -> Iterator[tuple[Tensor, Tensor]]:
+        while True:
+            yield make_data(BATCH_SIZE)
+
+    optimizers = [torch.optim.Adam(model.body.parameters(), 0.02), torch.optim.SGD(model.head.parameters(), 0.1)]
+    source = batches()
+    for _step in range(STEPS):
+        for _pass in range(ACCUMULATION):
+            inputs, targets = next(source)
+            loss = (model.head(model.body(inputs))[:, 0] - targets).square().mean()
+            record["losses"].append(loss.item())
+            (loss / ACCUMULATION).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        model.zero_grad()
+
+
+def epochs(model: Any, _: Path) -> None:
+    """Epochs over a shuffling loader with a short last batch, a scheduler, and a loss that the script computes."""
+    loader = DataLoader(TensorDataset(*make_data(35 * BATCH_SIZE + 3)), BATCH_SIZE, shuffle=True)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.05)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
+    for epoch in range(STEPS * ACCUMULATION // len(loader)):
+        for index, (inputs, targets) in enumerate(loader):
+            outputs = model(inputs + epoch * 1e-3)
+            loss = functional.mse_loss(outputs, targets)
+            assert outputs.detach().numpy().shape == targets.shape
+            record["losses"].append(loss.item())
+            loss /= ACCUMULATION
+            loss.backward()
+            if index % ACCUMULATION == ACCUMULATION - 1:
+                record["rates"].append(optimizer.param_groups[0]["lr"])
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+
+
+def compiled(model: Network, output: Path) -> None:
+    epochs(torch.compile(model, backend="aot_eager"), output)
+
+
+def ddp(model: Network, output: Path) -> None:
+    torch.distributed.init_process_group("gloo", f"file://{output}.store", rank=0, world_size=1)
+    epochs(nn.parallel.DistributedDataParallel(model), output)
+    torch.distributed.destroy_process_group()
+
+
+def closure(model: Network, _: Path) -> None:
+    """One micro-batch per step, which the optimizer evaluates in a closure."""
+    optimizer = torch.optim.Adam(model.parameters(), 0.03)
+
+    def evaluate() -> Any:
+        optimizer.zero_grad()
+        loss = model(*make_data(4 * BATCH_SIZE))["loss"]
+        loss.backward()
+        return loss
+
+    for _step in range(STEPS):
+        record["losses"].append(float(optimizer.step(evaluate).detach()))
+
+
+def trainer(model: Network, output: Path) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    callbacks = []
+    if "CALLBACK" in os.environ:
+        from loscar.integrations.huggingface import LoscarCallback
+
+        callbacks.append(LoscarCallback(os.environ["CALLBACK"]))
+    samples = [{"inputs": x, "labels": y} for x, y in zip(*make_data(STEPS * ACCUMULATION * BATCH_SIZE), strict=True)]
+    arguments = TrainingArguments(
+        str(output.with_suffix("")),
+        max_steps=STEPS,
+        per_device_train_batch_size=BATCH_SIZE,
+        gradient_accumulation_steps=ACCUMULATION,
+        learning_rate=0.05,
+        logging_steps=1,
+        report_to="none",
+        use_cpu=True,
+    )
+    fit = Trainer(model, arguments, train_dataset=samples, callbacks=callbacks)
+    fit.train()
+    assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists()
+    record["rates"] += [entry["learning_rate"] for entry in fit.state.log_history if "learning_rate" in entry]
+
+
+def lightning(model: Network, _: Path) -> None:
+    import lightning as pl
+
+    class Module(pl.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.model = model
+
+        def training_step(self, batch: list[Tensor], _: int) -> Tensor:
+            loss = functional.mse_loss(self.model(batch[0]), batch[1])
+            record["losses"].append(loss.item())
+            return loss
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.Adam(self.parameters(), 0.03)
+
+    callbacks = []
+    if "CALLBACK" in os.environ:
+        from loscar.integrations.lightning import LoscarCallback
+
+        callbacks.append(LoscarCallback(os.environ["CALLBACK"]))
+    loader = DataLoader(TensorDataset(*make_data(STEPS * ACCUMULATION * BATCH_SIZE)), BATCH_SIZE, shuffle=True)
+    options: dict[str, Any] = {"accumulate_grad_batches": ACCUMULATION, "gradient_clip_val": 1.0, "barebones": True}
+    pl.Trainer(max_epochs=1, callbacks=callbacks, **options).fit(Module(), loader)
+
+
+def main(kind: str, output: Path) -> None:
+    torch.manual_seed(0)
+    model = Network().to(os.environ.get("DEVICE", "cpu"))
+    globals()[kind](model, output)
+    inputs, targets = make_data(256)
+    model.cpu().eval()
+    test_loss = model(inputs, targets)["loss"].item()  # With gradients, which must not lead to a replayed output.
+    torch.save({**record, "model": model.state_dict(), "test_loss": test_loss}, output)
+
+
+SECONDS_PER_PASS = 0.0
+if __name__ == "__main__":
+    SECONDS_PER_PASS = float(sys.argv[3]) if len(sys.argv) > 3 else 0.02
+    main(sys.argv[1], Path(sys.argv[2]))

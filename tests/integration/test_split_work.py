@@ -1,0 +1,357 @@
+"""Tests of runs that split the work of an unchanged script, and of skipping the work that follows the end of a run."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import split_work_script
+import torch
+from processes import Process, Processes, Server, descendants, status_of, wait_until
+from split_work_script import ACCUMULATION, STEPS
+from torch import Tensor, nn
+from torch.optim import LBFGS, SGD, Adam
+from torch.utils.data import DataLoader, Dataset
+
+import loscar
+from loscar_core.errors import ConfigError
+
+pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
+
+SCRIPT = split_work_script.__file__
+WORKER_DEADLINE_S = 100
+
+
+class Fleet:
+    """Starts workers that run one kind of `split_work_script.py`, and reads their records."""
+
+    def __init__(self, processes: Processes, server: Server, kind: str, directory: Path) -> None:
+        self.server = server
+        self.workers: dict[str, Process] = {}
+        self._processes = processes
+        self._kind = kind
+        self._directory = directory
+
+    def start(self, name: str, pass_s: float = 0.02, *, with_callback: bool = False, **environment: str) -> Process:
+        script = SCRIPT, self._kind, str(self._directory / f"{name}.pt"), str(pass_s)
+        if with_callback:
+            worker = self._processes.python(*script, cwd=self._directory, CALLBACK=self.server.address, **environment)
+        else:
+            command = "worker", "--join", self.server.address, "--name", name, "--", sys.executable, *script
+            worker = self._processes.loscar(*command, cwd=self._directory, **environment)
+        self.workers[name] = worker
+        return worker
+
+    def results(self, *names: str) -> list[dict[str, Any]]:
+        """Wait for the workers, check that they saved equal models, and return their records."""
+        for name in names:
+            assert self.workers[name].wait(WORKER_DEADLINE_S) == 0, self.workers[name].err
+        records = [torch.load(self._directory / f"{name}.pt") for name in names]
+        for record in records[1:]:
+            torch.testing.assert_close(record["model"], records[0]["model"], rtol=0, atol=0)
+        return records
+
+
+def count_batches(records: list[dict[str, Any]]) -> Counter[float]:
+    return Counter(batch for record in records for batch in record["trained"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "per_step", "shared_steps"),
+    [
+        ("epochs", ACCUMULATION, 1),
+        pytest.param("random_offsets", ACCUMULATION, 2, marks=pytest.mark.slow),  # It joins in its second step.
+        pytest.param("stream", ACCUMULATION, 1, marks=pytest.mark.slow),
+        pytest.param("closure", 1, 1, marks=pytest.mark.slow),
+        pytest.param("compiled", ACCUMULATION, 1, marks=pytest.mark.slow),
+        pytest.param("ddp", ACCUMULATION, 1, marks=pytest.mark.slow),
+    ],
+)
+def test_each_batch_is_trained_once_and_all_scripts_save_the_final_model(
+    kind: str, per_step: int, shared_steps: int, processes: Processes, tmp_path: Path
+) -> None:
+    fleet = Fleet(processes, processes.server("--min-workers", "2", "--steps", str(STEPS)), kind, tmp_path)
+    for name in "ab":
+        fleet.start(name, MEET_AT=str(shared_steps * per_step + 1))
+    first, second = records = fleet.results("a", "b")
+
+    counts = count_batches(records)
+    assert len(counts) == STEPS * per_step
+    assert sum(count > 1 for count in counts.values()) == shared_steps * per_step
+    assert all(len(record["trained"]) > shared_steps * per_step for record in records)
+    assert first["rates"] == second["rates"]
+    assert first["test_loss"] == second["test_loss"] < 1.0  # The targets have a variance of 4.
+    # A new label beside a replayed output would give a loss near 8.
+    for record in records:
+        assert torch.tensor(record["losses"][-12 * per_step :]).mean() < 1.5
+    assert not any("start the server with --steps" in worker.err for worker in fleet.workers.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_callback", [False, True], ids=["command", "callback"])
+@pytest.mark.parametrize(("kind", "library"), [("trainer", "transformers"), ("lightning", "lightning")])
+def test_trainers_need_no_step_count(
+    kind: str, library: str, with_callback: bool, processes: Processes, tmp_path: Path
+) -> None:
+    pytest.importorskip(library)
+    fleet = Fleet(processes, processes.server("--min-workers", "2", "--split-work"), kind, tmp_path)
+    for name in "ab":
+        fleet.start(name, 0.05, with_callback=with_callback, MEET_AT=str(ACCUMULATION + 1))
+    first, second = records = fleet.results("a", "b")
+
+    counts = count_batches(records)
+    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, (STEPS + 1) * ACCUMULATION)
+    assert all(len(record["trained"]) > ACCUMULATION for record in records)
+    assert first["rates"] == second["rates"]
+    assert first["test_loss"] < 1.0
+
+
+@pytest.mark.slow
+def test_late_and_resumed_workers_start_at_the_position_of_the_run_and_survive_a_killed_one(
+    processes: Processes, tmp_path: Path
+) -> None:
+    server = processes.server("--min-workers", "2", "--steps", str(STEPS), "--recovery-timeout", "2s")
+    fleet = Fleet(processes, server, "random_offsets", tmp_path)
+    steady, victim = fleet.start("steady", 0.4), fleet.start("victim", 0.4)
+    steady.wait_for_output("saved a checkpoint", WORKER_DEADLINE_S)
+    wait_until(lambda: (status_of(server.address).progress or 0) > 0.25, "the server knows the position")
+    for process in descendants(victim.pid):
+        process.send_signal(signal.SIGKILL)
+    fleet.start("late", 0.2)
+    fleet.start("resumed", 0.2, RESUME=str(tmp_path / "steady.resume"))
+    first, late, resumed = fleet.results("steady", "late", "resumed")
+
+    assert late["rates"] == first["rates"]
+    assert resumed["rates"] == first["rates"][STEPS // 4 :]
+    assert len(set(first["trained"]) & set(late["trained"])) == 2 * ACCUMULATION  # The passes before joining.
+    assert 2 * ACCUMULATION < len(late["trained"]) < 0.75 * STEPS * ACCUMULATION
+    assert len(resumed["trained"]) > ACCUMULATION
+    assert "start the server with --steps" not in fleet.workers["resumed"].err
+    assert "worker victim held about" in server.err
+
+
+@pytest.mark.slow
+def test_restarted_server_continues_at_the_saved_position(processes: Processes, tmp_path: Path) -> None:
+    flags = "--min-workers", "1", "--steps", str(STEPS), "--checkpoint-dir", str(tmp_path / "run"), "--resume"
+    flags += "--checkpoint-every", "200ms", "--recovery-timeout", "1s"
+    server = processes.server(*flags)
+    worker = Fleet(processes, server, "epochs", tmp_path).start("first", 0.2)
+    wait_until(lambda: (status_of(server.address).progress or 0) > 0.3, "a third is trained", WORKER_DEADLINE_S)
+    for process in descendants(worker.pid):
+        process.send_signal(signal.SIGKILL)
+    server.signal(signal.SIGTERM)
+    server.wait()
+
+    fleet = Fleet(processes, processes.server(*flags), "epochs", tmp_path)
+    fleet.start("second")
+    [record] = fleet.results("second")
+    assert ACCUMULATION < len(record["trained"]) < 0.75 * STEPS * ACCUMULATION
+    assert record["test_loss"] < 1.0
+
+
+# --- Scripts that are refused -------------------------------------------------------------------------------
+
+
+def loss_of(model: Any) -> Tensor:
+    loss: Tensor = model(torch.randn(3, 2)).square().mean()
+    return loss
+
+
+def alternating(model: nn.Sequential) -> None:
+    optimizers = [SGD(layer.parameters(), 0.1) for layer in model]
+    for optimizer in 5 * optimizers:
+        loss_of(model).backward()
+        optimizer.step()
+
+
+def line_search(model: nn.Sequential) -> None:
+    optimizer = LBFGS(model.parameters(), line_search_fn="strong_wolfe")
+
+    def closure() -> Any:
+        (loss := loss_of(model)).backward()
+        return loss
+
+    optimizer.step(closure)
+
+
+def with_steps(compute_gradients: Callable[[nn.Sequential, dict[str, Any]], None]) -> Callable[[nn.Sequential], None]:
+    def train(model: nn.Sequential) -> None:
+        optimizer, state = SGD(model.parameters(), 0.1), {}
+        for _ in range(10):
+            compute_gradients(model, state)
+            optimizer.step()
+
+    return train
+
+
+@with_steps
+def gradient_penalty(model: nn.Sequential, _: Any) -> None:
+    torch.autograd.grad(loss_of(model), model[0].weight, create_graph=True)[0].norm().backward()
+
+
+@with_steps
+def two_backward_calls(model: nn.Sequential, _: Any) -> None:
+    loss = loss_of(model)
+    loss.backward(retain_graph=True)
+    loss.backward()
+
+
+@with_steps
+def sharpness_aware(model: nn.Sequential, _: Any) -> None:
+    for sign in (1, -1):
+        loss_of(model).backward()
+        with torch.no_grad():
+            for parameter in model.parameters():
+                parameter += sign * 0.01
+
+
+@with_steps
+def recurrent(model: nn.Sequential, state: dict[str, Any]) -> None:
+    state["hidden"] = model(state.get("hidden", torch.ones(3, 2)).detach())
+    state["hidden"].sum().backward()
+
+
+@with_steps
+def without_calls(model: nn.Sequential, _: Any) -> None:
+    sum(parameter.square().sum() for parameter in model.parameters()).backward()
+
+
+@with_steps
+def without_backward(model: nn.Sequential, _: Any) -> None:
+    model[0].weight.grad = torch.ones(2, 2)
+
+
+def plateau(model: nn.Sequential) -> None:
+    optimizer = SGD(model.parameters(), 0.1)
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+    loss_of(model).backward()
+    optimizer.step()
+    scheduler.step(0.0)
+
+
+def resumed_from_elsewhere(model: nn.Sequential) -> None:
+    optimizer = Adam(model.parameters())
+    optimizer.state[model[0].weight]["step"] = torch.tensor(7.0)
+    loss_of(model).backward()
+    optimizer.step()
+
+
+def step_in_backward(model: nn.Sequential) -> None:
+    optimizers = {parameter: SGD([parameter], 0.1) for parameter in model.parameters()}
+    for parameter in optimizers:
+        parameter.register_post_accumulate_grad_hook(lambda parameter: optimizers[parameter].step())
+    for _ in range(3):
+        loss_of(model).backward()
+
+
+REFUSALS = {
+    alternating: "take turns",
+    line_search: "LBFGS evaluates its closure more than once",
+    gradient_penalty: "torch.autograd.grad",
+    two_backward_calls: "backward more than once",
+    sharpness_aware: "changes the weights between two backward passes",
+    recurrent: "hidden state",
+    without_calls: "forward pass cannot be skipped",
+    without_backward: "without a call of backward",
+    plateau: "ReduceLROnPlateau",
+    resumed_from_elsewhere: "checkpoint that this run did not write",
+    step_in_backward: "inside the backward pass",
+}
+
+
+def make_model() -> nn.Sequential:
+    return nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("train", "reason"), REFUSALS.items(), ids=REFUSALS.values())
+def test_unsupported_loop_is_refused_with_the_reason(
+    train: Callable[[nn.Sequential], None], reason: str, processes: Processes
+) -> None:
+    server = processes.server("--min-workers", "1", "--steps", "10")
+    backward = torch.autograd.backward
+    with pytest.raises(ConfigError, match=f"cannot split the work of this script: .*{reason}"):  # noqa: SIM117
+        with loscar.attach(server.address):
+            train(make_model())
+    assert torch.autograd.backward is backward
+
+
+@with_steps
+def plain(model: nn.Sequential, _: Any) -> None:
+    loss_of(model).backward()
+
+
+def test_workers_that_cannot_take_part_are_refused(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--split-work")
+    session = loscar.join(server.address, make_model())
+    with pytest.raises(ConfigError, match="this worker would train all of it"):
+        session.step()
+    with pytest.raises(ConfigError, match="needs the script's number of optimizer steps"):  # noqa: SIM117
+        with loscar.attach(server.address):
+            plain(make_model())
+    session.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("steps", "consequence"), [(8, "its last steps were skipped"), (12, "it saved its files")])
+def test_wrong_step_count_is_reported_with_the_right_one(
+    steps: int, consequence: str, processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    with loscar.attach(processes.server("--min-workers", "1", "--steps", str(steps)).address) as run:
+        plain(make_model())
+    assert run.finished
+    assert f"the script took 10 steps, not {steps}, so {consequence}" in caplog.text
+    assert "start the server with --steps 10" in caplog.text
+
+
+# --- After the end of a run ---------------------------------------------------------------------------------
+
+
+class CountingDataset(Dataset[Tensor]):
+    loads = 0
+
+    def __len__(self) -> int:
+        return 50
+
+    def __getitem__(self, index: int) -> Tensor:
+        self.loads += 1
+        return torch.full((2,), index / 50)
+
+
+def test_loop_reaches_its_last_step_without_computing_or_loading_after_the_run(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--max-steps", "5", "--local-steps", "1", "--overlap-steps", "0")
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    calls: list[int] = []
+    model[0].register_forward_hook(lambda *_: calls.append(1))
+    optimizer, dataset = Adam(model.parameters()), CountingDataset()
+    loader = DataLoader(dataset, batch_size=2)
+    steps = 0
+    with loscar.attach(server.address) as run:
+        for epoch in range(10):
+            if epoch == 1:
+                assert run.session is not None
+                run.session.finish()
+            if epoch == 2:
+                final = {name: value.clone() for name, value in model.state_dict().items()}
+                calls.clear()
+                dataset.loads = 0
+            for batch in loader:
+                model(batch).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                steps += 1
+        assert (steps, len(calls), dataset.loads) == (250, 0, 8 * 2)
+        torch.testing.assert_close(model.state_dict(), final, rtol=0, atol=0)
+
+        # An evaluation that needs gradients, on the training data, is computed from the real batches.
+        gradients = []
+        for batch in loader:
+            model(batch.requires_grad_()).pow(3).sum().backward()
+            gradients.append(batch.grad)
+        assert (len(calls), dataset.loads) == (25, 8 * 2 + 50)
+        assert all(gradient is not None for gradient in gradients)

@@ -1,0 +1,77 @@
+"""Patches `DataLoader` iterators, to learn which dataset a script reads and to stop loading batches after the run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch.utils.data import IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from loscar._attach.loop_gate import LoopGate
+
+
+@dataclass(frozen=True, slots=True)
+class _FirstBatch:
+    """The first batch that an iterator has yielded since the end of the run, and the passes counted by then."""
+
+    batch: Any
+    num_passes: int
+
+
+class LoaderWatcher:
+    """After the run has finished, makes training loaders repeat one batch, because no batch is trained anymore.
+
+    An epoch keeps its length, so the script's step counter reaches the value at which it saves. A loader counts as a
+    training loader once a training pass has followed one of the epoch's batches. Streams of unknown length are loaded
+    as usual.
+
+    Args:
+        get_gate: Returns the object that skips the script's passes, if there is one.
+
+    Attributes:
+        latest: The dataset that was read most recently, or None.
+    """
+
+    def __init__(self, get_gate: Callable[[], LoopGate | None]) -> None:
+        self.latest: Any = None
+        self._get_gate = get_gate
+        self._first_batches: WeakKeyDictionary[_BaseDataLoaderIter, _FirstBatch] = WeakKeyDictionary()
+        self._original_next = _BaseDataLoaderIter.__next__
+
+    def start(self) -> None:
+        def next_batch(iterator: _BaseDataLoaderIter) -> Any:
+            self.latest = iterator._dataset
+            gate = self._get_gate()
+            if gate is not None and gate.is_skipping_all and torch.is_grad_enabled():
+                return self._next_after_run(iterator, gate.num_passes)
+            return self._original_next(iterator)
+
+        _BaseDataLoaderIter.__next__ = next_batch  # type: ignore[method-assign, assignment]
+
+    def _next_after_run(self, iterator: _BaseDataLoaderIter, num_passes: int) -> Any:
+        if isinstance(iterator._dataset, IterableDataset) or not hasattr(iterator._index_sampler, "__len__"):
+            return self._original_next(iterator)
+        # With persistent workers, one iterator serves all epochs.
+        first = self._first_batches.get(iterator) if iterator._num_yielded else None
+        if first is not None and num_passes > first.num_passes:
+            if iterator._num_yielded >= len(iterator):
+                raise StopIteration
+            iterator._num_yielded += 1
+            return deepcopy(first.batch)  # The script may change a batch in place.
+        batch = self._original_next(iterator)
+        if first is None:
+            self._first_batches.pop(iterator, None)
+            with suppress(Exception):  # A batch that cannot be copied is not repeated.
+                self._first_batches[iterator] = _FirstBatch(deepcopy(batch), num_passes)
+        return batch
+
+    def close(self) -> None:
+        _BaseDataLoaderIter.__next__ = self._original_next  # type: ignore[method-assign]
+        self._first_batches.clear()
+        self.latest = None

@@ -1,0 +1,326 @@
+"""Skips a model's forward pass by returning the output of the last pass that was computed.
+
+A script goes on to compute its loss and metrics from that output and from the labels of the new batch, which do not
+belong together. The results of these operations are therefore replayed too, so that the script logs the values of the
+last computed micro-batch. Calls and operations are identified by their call stack. A call is replayed only if its
+output has reached a training loss before, so evaluations always run. The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch.utils import _pytree as pytree
+
+from loscar._attach.model_discovery import live_instances
+
+VALUE_EXPORTS = frozenset({"numpy", "tolist", "__array__", "__dlpack__"})
+"""Tensor methods that hand values to code whose results cannot be replayed."""
+
+
+def call_site() -> Hashable:
+    """Return a key that is equal for two calls if they come from the same line through the same chain of calls."""
+    frames = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        frames.append((frame.f_code.co_filename, frame.f_lineno))
+        frame = frame.f_back
+    return tuple(frames)
+
+
+class _Output(Tensor):
+    """A tensor with at least one dimension that derives from a model's output. Scalars are ordinary tensors again."""
+
+    replay: OutputReplay
+    is_replayed: bool
+    pass_number: int
+
+    @classmethod
+    @_disable_dynamo
+    def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        with torch._C.DisableTorchFunctionSubclass():
+            # Other code can create instances too, for example by unpickling. Those have no attributes.
+            sources = [x for x in pytree.tree_leaves((args, kwargs)) if isinstance(x, cls) and "replay" in vars(x)]
+            if not sources:
+                return function(*args, **kwargs)
+            return sources[0].replay.run_operation(function, args, kwargs, sources)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return _as_plain(self).__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: Any) -> Tensor:
+        return _as_plain(self).detach().clone()
+
+
+def _as_plain(tensor: Tensor) -> Tensor:
+    with torch._C.DisableTorchFunctionSubclass():
+        return tensor.as_subclass(Tensor)
+
+
+class _Recording:
+    """A tensor or a nested container of tensors, without its autograd graph."""
+
+    def __init__(self, value: Any) -> None:
+        leaves, self._structure = pytree.tree_flatten(value)
+        self._requires_grad = [isinstance(leaf, Tensor) and leaf.requires_grad for leaf in leaves]
+        self._leaves = [self._detach(leaf) for leaf in leaves]
+        self.has_loss = any(
+            has_grad and leaf.dim() == 0 for has_grad, leaf in zip(self._requires_grad, leaves, strict=True)
+        )
+
+    @staticmethod
+    def _detach(leaf: Any) -> Any:
+        if not isinstance(leaf, Tensor):
+            return leaf
+        # Scripts scale a loss in place, and CUDA graphs reuse its memory.
+        return _as_plain(leaf).detach() if leaf.dim() else leaf.detach().clone()
+
+    def rebuild(self, like: _Recording | None = None) -> Any:
+        """Return the value. Its tensors require gradients if they did, or if those of the recording `like` did."""
+        flags = self._requires_grad
+        if like is not None and len(like._requires_grad) == len(flags):
+            flags = like._requires_grad
+        self._requires_grad = flags
+        leaves = []
+        for leaf, requires_grad in zip(self._leaves, flags, strict=True):
+            tensor = leaf.detach().requires_grad_() if requires_grad else leaf
+            leaves.append(tensor.clone() if isinstance(tensor, Tensor) and tensor.dim() == 0 else tensor)
+        return pytree.tree_unflatten(leaves, self._structure)
+
+
+@dataclass(slots=True)
+class _ModelCall:
+    """The last computed call of a module from one call site."""
+
+    output: _Recording
+    input_shapes: list[torch.Size]
+
+
+class OutputReplay:
+    """Intercepts the calls of the modules that hold trained parameters, and replays them in skipped passes.
+
+    It begins with the outermost modules. If a training pass does not call one of them, the script presumably calls its
+    submodules directly, so those are intercepted from then on.
+
+    Args:
+        parameters: The trained parameters.
+        should_skip: Returns whether the current pass is skipped. It must give one answer until `end_pass`.
+        on_carried_state: Called if the model receives an output of an earlier pass, such as an RNN's hidden state.
+        seed: Seed of the CPU's random numbers within the model. It should differ between workers.
+
+    Attributes:
+        was_called: Whether the current pass has made a call that has been part of training before.
+        was_skipped: Whether the current pass has an output without an autograd graph.
+        has_outputs: Whether the current pass has called an intercepted module at all.
+        num_computed_calls: Number of intercepted calls that were not replayed.
+        is_suspended: Whether a module or a backward pass is running, in which nothing is intercepted.
+    """
+
+    def __init__(
+        self,
+        parameters: Iterable[Tensor],
+        should_skip: Callable[[], bool],
+        on_carried_state: Callable[[], None],
+        seed: int,
+    ) -> None:
+        self.was_called = False
+        self.was_skipped = False
+        self.has_outputs = False
+        self.num_computed_calls = 0
+        self._should_skip = should_skip
+        self._on_carried_state = on_carried_state
+        self._trained_ids = set(map(id, parameters))
+        self._original_calls: dict[nn.Module, Callable[..., Any] | None] = {}
+        self._unconfirmed: set[nn.Module] = set()  # Intercepted modules that no training pass has called yet.
+        self._calls: dict[Hashable, _ModelCall] = {}
+        self._training_sites: set[Hashable] = set()
+        self._reached_sites: set[Hashable] = set()  # Sites whose output the current backward pass has reached.
+        self._operations: dict[Hashable, list[_Recording]] = {}
+        self._repetitions: Counter[Hashable] = Counter()  # Of each operation in the current pass.
+        self._pass_number = 0
+        self._random_state = torch.Generator().manual_seed(seed).get_state()
+        self._exports_values = False
+        self.is_suspended = False
+        owners = [module for module in live_instances(nn.Module) if self._is_trained(module)]
+        inner_ids = {id(child) for module in owners for child in module.children()}
+        self._intercept(module for module in owners if id(module) not in inner_ids)
+
+    @property
+    def has_training_calls(self) -> bool:
+        """Whether a call that is part of training has been found."""
+        return bool(self._training_sites)
+
+    @property
+    def can_replay(self) -> bool:
+        """Whether a call that is part of training has been found, or may still be found among the submodules."""
+        return bool(self._training_sites or self._unconfirmed)
+
+    def close(self) -> None:
+        """Restore the modules, and release the recorded tensors."""
+        for module, call in self._original_calls.items():
+            if call is None:
+                vars(module).pop("_compiled_call_impl", None)
+            else:
+                module._compiled_call_impl = call
+        self.is_suspended = True
+        for collection in (self._original_calls, self._calls, self._operations):
+            collection.clear()
+
+    @contextmanager
+    def suspend(self) -> Iterator[None]:
+        """Neither record nor replay anything within this block."""
+        previous, self.is_suspended = self.is_suspended, True
+        try:
+            yield
+        finally:
+            self.is_suspended = previous
+
+    def end_pass(self, *, was_training: bool) -> None:
+        """Prepare for the next pass. Call this after every backward pass, whether it was computed or not."""
+        if was_training:
+            self._training_sites |= self._reached_sites
+            uncalled, self._unconfirmed = self._unconfirmed, set()
+            self._intercept(child for module in uncalled for child in module.children())
+        self._reached_sites.clear()
+        self._repetitions.clear()
+        self._pass_number += 1
+        self.was_called = self.was_skipped = self.has_outputs = False
+
+    # --- Calls of modules -----------------------------------------------------------------------------------
+
+    def _is_trained(self, module: nn.Module) -> bool:
+        return hasattr(module, "_parameters") and any(id(p) in self._trained_ids for p in module.parameters())
+
+    def _intercept(self, modules: Iterable[nn.Module]) -> None:
+        for module in modules:
+            if module in self._original_calls or not self._is_trained(module):
+                continue
+            if type(module).forward is nn.Module.forward:  # A container, such as ModuleList.
+                self._intercept(module.children())
+                continue
+            self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.
+            self._unconfirmed.add(module)
+            # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
+            module._compiled_call_impl = self._make_interceptor(module)
+
+    def _make_interceptor(self, module: nn.Module) -> Callable[..., Any]:
+        call = self._original_calls[module] or module._call_impl
+
+        def intercepted(*args: Any, **kwargs: Any) -> Any:
+            if torch.compiler.is_compiling():  # A graph break would silently slow down the compiled caller.
+                return call(*args, **kwargs)
+            if not torch.is_grad_enabled():
+                return call(*args, **kwargs)
+            self._unconfirmed.discard(module)
+            return call(*args, **kwargs) if self.is_suspended else self._call_or_replay(module, call, args, kwargs)
+
+        return intercepted
+
+    def _call_or_replay(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        site = call_site(), id(module), module.training
+        tensors = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+        if inherited := [tensor for tensor in tensors if isinstance(tensor, _Output)]:
+            if site in self._training_sites and min(tensor.pass_number for tensor in inherited) < self._pass_number:
+                self._on_carried_state()
+            args, kwargs = pytree.tree_map_only(_Output, _as_plain, (args, kwargs))
+        shapes = [tensor.shape for tensor in tensors]
+        previous = self._calls.get(site)
+        is_training = previous is not None and site in self._training_sites
+        self.has_outputs = True
+        self.was_called |= is_training
+        if previous is not None and is_training and self._should_skip():
+            self.was_skipped = True
+            if self._fits(previous, shapes):
+                return self._mark(previous.output.rebuild(), is_replayed=True)
+            with torch.no_grad():
+                output = _Recording(self._compute(call, args, kwargs))
+            self._calls[site] = _ModelCall(output, shapes)
+            return self._mark(output.rebuild(like=previous.output), is_replayed=False)
+
+        if previous is not None and not is_training:
+            self._repetitions.clear()  # An evaluation with gradients must not make the recordings grow.
+        del previous
+        self._calls.pop(site, None)  # Free the old output before the model allocates a new one.
+        value = self._compute(call, args, kwargs)
+        self._calls[site] = _ModelCall(_Recording(value), shapes)
+        if not is_training:
+            for leaf in pytree.tree_leaves(value):
+                if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
+                    leaf.register_hook(lambda _: self._reached_sites.add(site))
+        return self._mark(value, is_replayed=False)
+
+    def _compute(self, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Call the module with random numbers of its own.
+
+        Otherwise dropout would advance the script's generator by a different amount on each machine, and the machines
+        would shuffle the next epoch differently.
+        """
+        self.num_computed_calls += 1
+        script_state = torch.get_rng_state()
+        torch.set_rng_state(self._random_state)
+        try:
+            with self.suspend():
+                return call(*args, **kwargs)
+        finally:
+            self._random_state = torch.get_rng_state()
+            torch.set_rng_state(script_state)
+
+    def _fits(self, call: _ModelCall, shapes: list[torch.Size]) -> bool:
+        """Return whether the script can combine the output of `call` with a batch that has these input shapes."""
+        if shapes == call.input_shapes:
+            return True
+        has_same_batch_size = [shape[:1] for shape in shapes] == [shape[:1] for shape in call.input_shapes]
+        return not self._exports_values and (has_same_batch_size or call.output.has_loss)
+
+    # --- Operations on their outputs ------------------------------------------------------------------------
+
+    def _mark(self, value: Any, *, is_replayed: bool, pass_number: int | None = None) -> Any:
+        """Return `value` with its non-scalar tensors converted to `_Output`."""
+
+        def mark(tensor: Tensor) -> Tensor:
+            if type(tensor) is not Tensor or tensor.dim() == 0 or tensor.layout is not torch.strided:
+                return tensor
+            marked = tensor.as_subclass(_Output)
+            marked.replay = self
+            marked.is_replayed = is_replayed
+            marked.pass_number = self._pass_number if pass_number is None else pass_number
+            return marked
+
+        return pytree.tree_map_only(Tensor, mark, value)
+
+    def run_operation(self, function: Any, args: Any, kwargs: Any, sources: list[_Output]) -> Any:
+        """Compute and record a PyTorch function whose arguments include `sources`, or replay its recorded result."""
+        if self.is_suspended:
+            return function(*args, **kwargs)
+        name = getattr(function, "__name__", "")
+        self._exports_values |= name in VALUE_EXPORTS
+        is_replayed = any(source.is_replayed for source in sources)
+        pass_number = min(source.pass_number for source in sources)
+        site = call_site(), function
+        repetition = self._repetitions[site]
+        self._repetitions[site] += 1
+        # An epoch's collected outputs come from several passes, and no recording describes them.
+        is_one_pass = all(source.pass_number == pass_number for source in sources)
+        if is_replayed and is_one_pass and (recordings := self._operations.get(site)):
+            result = recordings[min(repetition, len(recordings) - 1)].rebuild()
+            return self._mark(result, is_replayed=True, pass_number=pass_number)
+
+        result = function(*args, **kwargs)
+        values = result if isinstance(result, (tuple, list)) and not isinstance(result, torch.Size) else [result]
+        is_tensor_result = bool(values) and all(isinstance(value, Tensor) for value in values)
+        updates_own_tensor = any(result is arg and not isinstance(arg, _Output) for arg in args[:1])
+        if not is_tensor_result or updates_own_tensor:
+            return result
+        if not is_replayed and is_one_pass:
+            self._operations.setdefault(site, [])[repetition:] = [_Recording(result)]
+        return self._mark(result, is_replayed=is_replayed, pass_number=pass_number)
