@@ -5,6 +5,9 @@ be constants, such as masks, so they count only if the second step has inputs th
 Otherwise, and if the modules are called from compiled code, the first gradient serves as the fingerprint. It is equal
 only on workers that have the same initial weights too, which a fixed seed usually gives them.
 
+In a run that splits the script's work, the server warns about different fingerprints instead. Only the first step's
+inputs count there: constants do no harm, and gradients differ between kinds of hardware.
+
 Inputs are observed through `Module._compiled_call_impl`. A global forward hook would miss keyword arguments, and
 `torch.compile` would trace it. The attribute is reset for the duration of each call, so the compiler does not see it.
 """
@@ -65,6 +68,10 @@ class BatchFingerprinter:
             self.close()
             return
         self._client = session._participant.client
+        config = self._client.status.config
+        if config is not None and config.split_work:
+            self._report(b"".join(self._inputs))
+            return
         self._steps_at_join = session.steps
         self._set_observing(observing=True)
 
