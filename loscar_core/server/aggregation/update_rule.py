@@ -18,6 +18,8 @@ arrive later, so that their work is not applied twice. The second term of L is t
 members. It bounds the harm of a false step count, and it lets a slow worker train embedding rows that no fast worker
 touches.
 
+In a run that splits one script's work, the exponent of q is 0.5 instead of 1.5.
+
 The exponents were chosen by measurement (docs/concepts/algorithm.md). Decoupled DiLoCo (arXiv 2604.21428) has a related
 rule for whole tensors. The server and the audits share this module, so both compute the same bits.
 """
@@ -34,6 +36,13 @@ from loscar_core.protocol.global_model_replica import Floats
 
 UPDATE_NORM_EXPONENT = 4
 EXTRAPOLATION_EXPONENT = 1.5
+
+SPLIT_WORK_EXTRAPOLATION_EXPONENT = 0.5
+"""The exponent for workers that divide a script's batch, and so should learn as the script does alone.
+
+Adam divides each worker's update by the noise of a smaller batch, so the mean is too short. An exponent of 1 restores
+the length, but the added part arrives a step late, which harms scripts with a high learning rate. SGD needs none.
+"""
 
 MAX_EXTRAPOLATION_FACTOR = 3.0
 """Above this factor the aggregate is no longer than the workers' own updates. Larger factors diverge with many workers,
@@ -54,14 +63,15 @@ class BucketWeights:
         speeds: Each worker's speed relative to the fastest, in [0, 1], or None for the plain mean.
         min_weight: Factor that turns the sum of the updates' norms into a lower bound of the target norm: 1/n for n
             workers, or 0 for the stale update of a straggler.
-        extrapolates: Whether the result may be lengthened to make up for updates that point in different directions.
+        extrapolation_exponent: Power of the disagreement by which the result is lengthened, to make up for updates
+            that point in different directions. With 0, the result is not lengthened.
     """
 
     scales: tuple[float, ...]
     total_weight: float
     speeds: tuple[float, ...] | None = None
     min_weight: float = 0.0
-    extrapolates: bool = False
+    extrapolation_exponent: float = 0.0
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:
@@ -136,10 +146,11 @@ def aggregate(
     summed_length = (stacked * direction_weights).sum(axis=0)
     target_length = np.maximum((stacked * length_weights).sum(axis=0), stacked.sum(axis=0) * weights.min_weight)
     factors = _ratio(target_length, summed_length)
-    if weights.extrapolates and len(lengths) > 1:
+    if weights.extrapolation_exponent and len(lengths) > 1:
         disagreement = _ratio(summed_length, block_norms(total))
         disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
-        factors *= np.minimum(disagreement**EXTRAPOLATION_EXPONENT, np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR))
+        max_extrapolation = np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR)
+        factors *= np.minimum(disagreement**weights.extrapolation_exponent, max_extrapolation)
     total *= np.repeat(factors.astype(np.float32), QUANTIZATION_BLOCK_SIZE)[:size]
     return total
 

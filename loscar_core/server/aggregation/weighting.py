@@ -8,12 +8,17 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from loscar_core.protocol.buckets import Bucket
-from loscar_core.protocol.config import Aggregation
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
-from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
+from loscar_core.server.aggregation.update_rule import (
+    EXTRAPOLATION_EXPONENT,
+    SPLIT_WORK_EXTRAPOLATION_EXPONENT,
+    UPDATE_NORM_EXPONENT,
+    BucketWeights,
+)
 
 MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
@@ -23,7 +28,7 @@ class ContributionWeighting:
     """Computes each worker's weight in the average from its recent speed, and gives diverging workers no weight.
 
     Args:
-        aggregation: The run's aggregation rule.
+        config: Configuration of the run, which determines the aggregation rule.
         divergence_factor: How many times larger than usual an update must be to be discarded.
         num_parameters: Number of parameters of the model.
         merge_precision: Relative error with which workers merge an average.
@@ -34,13 +39,14 @@ class ContributionWeighting:
     """
 
     def __init__(
-        self, aggregation: Aggregation, divergence_factor: float, num_parameters: int, merge_precision: float
+        self, config: RunConfig, divergence_factor: float, num_parameters: int, merge_precision: float
     ) -> None:
-        self.aggregation = aggregation
+        self.aggregation = config.aggregation_rule
         self.work = WorkerStepTracker()
         self.guard = DivergenceGuard(divergence_factor, self.work, merge_precision)
         self.work_per_step: dict[str, float] = {}
         self._num_parameters = num_parameters
+        self._exponent = SPLIT_WORK_EXTRAPOLATION_EXPONENT if config.split_work else EXTRAPOLATION_EXPONENT
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
@@ -103,7 +109,7 @@ class ContributionWeighting:
             speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
             # Other kinds of rounds only collect what is left, and top-k updates disagree by construction.
-            extrapolates=plan.kind is RoundKind.TRAIN and not plan.is_top_k,
+            extrapolation_exponent=self._exponent if plan.kind is RoundKind.TRAIN and not plan.is_top_k else 0.0,
         )
 
     def _recent_work(self, name: str) -> float | None:

@@ -89,9 +89,7 @@ class SyncAggregator(Aggregator):
         self.members = members
         self._quorum = quorum
         merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
-        self.weighting = ContributionWeighting(
-            config.aggregation_rule, limits.divergence_factor, replica.vector.size, merge_precision
-        )
+        self.weighting = ContributionWeighting(config, limits.divergence_factor, replica.vector.size, merge_precision)
         self._spare_values: Floats | None = None  # The last round's array, which the next round reuses.
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._sent_since_full_sync = 0  # Values that each worker has sent since the last full sync.
