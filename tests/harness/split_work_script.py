@@ -27,11 +27,11 @@ record: dict[str, list[Any]] = {"trained": [], "losses": [], "rates": []}
 
 
 def record_batch(batch: float) -> None:
-    """Record a trained batch. After batch number `MEET_AT`, wait until a second worker has trained as many."""
+    """Record a trained batch. After batch number `MEET_AT`, wait until `PEERS` workers have reached theirs."""
     record["trained"].append(batch)
     if str(len(record["trained"])) == os.environ.get("MEET_AT"):  # The run is too short for a slowly starting peer.
         Path(f"{os.getpid()}.started").touch()
-        while len(list(Path().glob("*.started"))) < 2:
+        while len(list(Path().glob("*.started"))) < int(os.environ.get("PEERS", "2")):
             time.sleep(0.01)
 
 

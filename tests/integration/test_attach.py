@@ -184,9 +184,10 @@ def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.
     epochs = 0
     with loscar.attach(server.address) as run:
         assert run.progress == 0
-        batches = 16
-        while not run.finished or batches > 1:
-            for batches, (x,) in enumerate(data, 1):  # noqa: B007
+        epochs_after_run = 0
+        while epochs_after_run < 2:
+            epochs_after_run += run.finished
+            for (x,) in data:
                 (critic(generator(x)) + standalone).mean().backward()
                 for optimizer in optimizers:
                     optimizer.step()

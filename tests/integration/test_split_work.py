@@ -117,13 +117,12 @@ def test_late_and_resumed_workers_start_at_the_position_of_the_run_and_survive_a
 ) -> None:
     server = processes.server("--min-workers", "2", "--steps", str(STEPS), "--recovery-timeout", "2s")
     fleet = Fleet(processes, server, "random_offsets", tmp_path)
-    steady, victim = fleet.start("steady", 0.4), fleet.start("victim", 0.4)
+    steady, victim = fleet.start("steady", 0.1, MEET_AT="60", PEERS="3"), fleet.start("victim", 0.5)
     steady.wait_for_output("saved a checkpoint", WORKER_DEADLINE_S)
-    wait_until(lambda: (status_of(server.address).progress or 0) > 0.25, "the server knows the position")
     for process in descendants(victim.pid):
         process.send_signal(signal.SIGKILL)
-    fleet.start("late", 0.2)
-    fleet.start("resumed", 0.2, RESUME=str(tmp_path / "steady.resume"))
+    fleet.start("late", MEET_AT=str(2 * ACCUMULATION + 1), PEERS="3")
+    fleet.start("resumed", MEET_AT=str(ACCUMULATION + 1), PEERS="3", RESUME=str(tmp_path / "steady.resume"))
     first, late, resumed = fleet.results("steady", "late", "resumed")
 
     assert late["rates"] == first["rates"]

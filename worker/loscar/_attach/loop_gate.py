@@ -290,7 +290,7 @@ class LoopGate:
         if self._is_in_step or not self._is_own(optimizer):  # A wrapper's inner optimizer, or a parent class.
             return step(optimizer, *args, **kwargs)
         self._refuse_step_in_backward()
-        closure = args[0] if args else kwargs.get("closure")
+        closure: Any = args[0] if args else kwargs.get("closure")
         losses: list[Any] = []
 
         def run_closure() -> Any:

@@ -56,7 +56,7 @@ class _Output(Tensor):
             return sources[0].replay.run_operation(function, args, kwargs, sources)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return _as_plain(self).__reduce_ex__(protocol)
+        return _as_plain(self).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
     def __deepcopy__(self, memo: Any) -> Tensor:
         return _as_plain(self).detach().clone()
@@ -205,7 +205,7 @@ class OutputReplay:
         for module in modules:
             if module in self._original_calls or not self._is_trained(module):
                 continue
-            if type(module).forward is nn.Module.forward:  # A container, such as ModuleList.
+            if getattr(module.forward, "__func__", None) is nn.Module.forward:  # A container, such as ModuleList.
                 self._intercept(module.children())
                 continue
             self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.
@@ -256,7 +256,7 @@ class OutputReplay:
         if not is_training:
             for leaf in pytree.tree_leaves(value):
                 if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                    leaf.register_hook(lambda _: self._reached_sites.add(site))
+                    leaf.register_hook(lambda _: self._reached_sites.add(site))  # type: ignore[no-untyped-call]
         return self._mark(value, is_replayed=False)
 
     def _compute(self, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:

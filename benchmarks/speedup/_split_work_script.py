@@ -1,0 +1,55 @@
+"""An ordinary training script that knows nothing about LOSCAR, for `split_work.py`.
+
+Usage: _split_work_script.py OUTPUT SEED SECONDS_PER_MICRO_BATCH
+
+It sleeps in each backward pass until the micro-batch has taken the given time, which emulates a machine of its own.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+
+import torch
+from torch import nn
+
+from benchmarks.learning.split_work_rules import CONTEXT, LARGE_SETUPS, text_windows
+from benchmarks.speedup._gpt_worker import SYMBOLS, lr_at, next_token_loss
+from loscar.tasks.models import Gpt
+
+SETUP = LARGE_SETUPS[0]
+
+
+def emulate_speed(model: nn.Module, micro_batch_s: float) -> None:
+    """Stretch each computed forward and backward pass of `model` to `micro_batch_s` seconds."""
+    first = next(module for module in model.modules() if isinstance(module, nn.Embedding))
+
+    def on_forward(_: nn.Module, __: object, output: torch.Tensor) -> None:
+        ends_s = time.monotonic() + micro_batch_s
+        if output.requires_grad:
+            output.register_hook(lambda _: time.sleep(max(0.0, ends_s - time.monotonic())))
+
+    first.register_forward_hook(on_forward)
+
+
+def main(output: str, seed: int, micro_batch_s: float) -> None:
+    torch.set_num_threads(1)
+    torch.manual_seed(seed)
+    train, test = text_windows()
+    model = Gpt(SYMBOLS, context=CONTEXT, width=SETUP.width, layers=SETUP.layers, heads=4)
+    emulate_speed(model, micro_batch_s)
+    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99), weight_decay=0.1, fused=True)
+    for step in range(SETUP.steps):
+        optimizer.param_groups[0]["lr"] = lr_at(step / SETUP.steps, SETUP.lr)
+        for _ in range(SETUP.accumulation):
+            windows = train[torch.randint(len(train), (SETUP.batch_size,))].long()
+            (next_token_loss(model, windows) / SETUP.accumulation).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+    with torch.no_grad():
+        torch.save({"model": model.state_dict(), "loss": next_token_loss(model, test.long()).item()}, output)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))
