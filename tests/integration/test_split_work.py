@@ -308,6 +308,41 @@ def test_wrong_step_count_is_reported_with_the_right_one(
     assert "start the server with --steps 10" in caplog.text
 
 
+@pytest.mark.slow
+def test_loop_that_includes_its_limit_is_not_told_to_raise_the_step_count(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    with loscar.attach(processes.server("--min-workers", "1", "--steps", "9").address) as run:
+        plain(make_model())
+    assert run.finished
+    assert "start the server with --steps" not in caplog.text
+
+
+class ForwardingWrapper(nn.Module):
+    """Sets its attributes on the wrapped module too, as Lightning Fabric's wrapper does."""
+
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__()
+        self.add_module("inner", module)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        for module in self.children():
+            setattr(module, name, value)
+
+    def forward(self, inputs: Tensor) -> Any:
+        return self.get_submodule("inner")(inputs)
+
+
+@pytest.mark.slow
+def test_wrapper_that_forwards_attributes_is_trained_and_restored(processes: Processes) -> None:
+    model: Any = ForwardingWrapper(make_model())
+    with loscar.attach(processes.server("--min-workers", "1", "--steps", "10").address) as run:
+        plain(model)
+    assert run.finished
+    assert all(module._compiled_call_impl is None for module in model.modules())
+
+
 # --- After the end of a run ---------------------------------------------------------------------------------
 
 

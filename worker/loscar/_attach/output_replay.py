@@ -171,7 +171,7 @@ class OutputReplay:
             if call is None:
                 vars(module).pop("_compiled_call_impl", None)
             else:
-                module._compiled_call_impl = call
+                vars(module)["_compiled_call_impl"] = call
         self.is_suspended = True
         for collection in (self._original_calls, self._calls, self._operations):
             collection.clear()
@@ -211,7 +211,8 @@ class OutputReplay:
             self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.
             self._unconfirmed.add(module)
             # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
-            module._compiled_call_impl = self._make_interceptor(module)
+            # `setattr` would not do: wrappers, such as Lightning Fabric's, pass it on to the module that they call.
+            vars(module)["_compiled_call_impl"] = self._make_interceptor(module)
 
     def _make_interceptor(self, module: nn.Module) -> Callable[..., Any]:
         call = self._original_calls[module] or module._call_impl

@@ -279,8 +279,12 @@ class WorkSplitter:
             self._session.finish()
 
     def check_step_count(self) -> None:
-        """Warn if the script, which has ended, took another number of steps than the run expected."""
-        if self._step != self._total_steps and self._counts_own_steps:
+        """Warn if the script, which has ended, took another number of steps than the run expected.
+
+        One more step is expected of a loop that counts from 0 to its limit inclusive. Such a loop, as in nanoGPT, saves
+        before that step, so its file has the final model only if the run ends without it.
+        """
+        if self._step - self._total_steps not in (0, 1) and self._counts_own_steps:
             consequence = (
                 "its last steps were skipped"
                 if self._step > self._total_steps
