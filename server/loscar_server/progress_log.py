@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 
 from loscar_core.server.phases.base import ServerPhase
-from loscar_core.server.status import RunStatus
+from loscar_core.server.status import RunStatus, combine_step_rates
 from loscar_core.units import format_duration
 
 log = logging.getLogger("loscar.server")
@@ -27,7 +27,7 @@ def format_progress(status: RunStatus) -> str:
         parts.append(f"{format_duration(status.eta_s)} left")
     if losses := [member.loss for member in status.members if member.loss is not None]:
         parts.append(f"loss {sum(losses) / len(losses):.4f}")
-    steps_per_second = sum(member.steps_per_second or 0.0 for member in status.members)
+    steps_per_second = combine_step_rates(status, (member.steps_per_second or 0.0 for member in status.members))
     workers = "1 worker" if len(status.members) == 1 else f"{len(status.members)} workers"
     parts += [f"{steps_per_second:.1f} steps/s", workers, f"round {status.round}"]
     return f"progress: {', '.join(parts)}"

@@ -7,7 +7,7 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.status import MemberStatus, RunStatus, is_fraction
+from loscar_core.server.status import MemberStatus, RunStatus, combine_step_rates, is_fraction
 from loscar_core.units import format_bytes, format_duration
 
 NO_VALUE = "–"
@@ -126,7 +126,7 @@ def _format_worker_counts(status: RunStatus) -> str:
 
 
 def _total_steps_per_second(status: RunStatus) -> float | None:
-    """Return the sum of the step rates of the workers that are training, or None if no rate is known."""
+    """Return the combined step rate of the workers that are training, or None if no rate is known."""
     rates = [
         member.steps_per_second
         for member in status.members
@@ -134,7 +134,7 @@ def _total_steps_per_second(status: RunStatus) -> float | None:
         and not member.done
         and upload_state(member, status.heartbeat_s) != "silent"
     ]
-    return sum(rates) if rates else None
+    return combine_step_rates(status, rates) if rates else None
 
 
 def mean_loss(status: RunStatus) -> float | None:

@@ -32,6 +32,11 @@ def test_unknown_progress_and_loss_are_omitted() -> None:
     assert progress_log.format_progress(status) == "progress: 20 s elapsed, 0.0 steps/s, 1 worker, round 7"
 
 
+def test_step_rates_of_workers_that_split_the_work_are_not_added() -> None:
+    members = (MemberStatus(steps_per_second=2.0), MemberStatus(steps_per_second=2.0))
+    assert "2.0 steps/s" in progress_log.format_progress(RunStatus(members=members, config={"split_work": True}))
+
+
 def test_tuning_decisions_are_logged_at_debug_level() -> None:
     run = SlowLink(local_steps=None)
     run.run_for(20.0)

@@ -102,7 +102,13 @@ class LoopGate:
             for ddp in live_instances(DistributedDataParallel):
                 ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
         seed = (torch.initial_seed() + 1 + session.slot) % (1 << 63)
-        self._replay = OutputReplay(self._parameters, lambda: not self._pass_weight(), self._refuse_carried_state, seed)
+        self._replay = OutputReplay(
+            self._parameters,
+            should_skip=lambda: not self._pass_weight(),
+            is_training=lambda: not session.finished,
+            on_carried_state=self._refuse_carried_state,
+            seed=seed,
+        )
         self._patches.callback(self._replay.close)
         self._patch(torch.autograd, "grad", self._on_grad)
         self._patch_step(optimizer)
@@ -183,6 +189,7 @@ class LoopGate:
         if self._splitter is not None:
             raise cannot_split_error(reason, remedy)
 
+    @_disable_dynamo
     def _refuse_step_in_backward(self) -> None:
         if self._is_in_backward:
             self._refuse("its optimizer steps inside the backward pass", "step after the backward pass")
@@ -190,6 +197,7 @@ class LoopGate:
     def _refuse_carried_state(self) -> None:
         self._refuse("its model receives an output of the previous micro-batch, such as a hidden state")
 
+    @_disable_dynamo
     def _on_grad(self, grad: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         assert self._replay is not None
         if self._replay.has_outputs and not self._replay.is_suspended:
@@ -210,6 +218,7 @@ class LoopGate:
             self._weight = 0.0 if splitter is None else splitter.begin_pass()
         return self._weight
 
+    @_disable_dynamo
     def _on_backward(self, backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
         replay = self._replay
         if self._is_in_backward:  # Reentrant activation checkpointing.
@@ -263,12 +272,14 @@ class LoopGate:
 
     # --- Optimizer steps ------------------------------------------------------------------------------------
 
+    @_disable_dynamo
     def _is_own(self, optimizer: Optimizer) -> bool:
         if optimizer not in self._trains_model:
             trained = {id(p) for group in optimizer.param_groups for p in group["params"]}
             self._trains_model[optimizer] = any(id(p) in trained for p in self._parameters)
         return self._trains_model[optimizer]
 
+    @_disable_dynamo(recursive=False)  # The update rule may be compiled.
     def _on_scaler_step(
         self, step: Callable[..., Any], scaler: GradScaler, optimizer: Any, *args: Any, **kw: Any
     ) -> Any:
@@ -286,6 +297,7 @@ class LoopGate:
             self._after_step(inner)
         return result
 
+    @_disable_dynamo(recursive=False)  # The update rule may be compiled.
     def _on_step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         if self._is_in_step or not self._is_own(optimizer):  # A wrapper's inner optimizer, or a parent class.
             return step(optimizer, *args, **kwargs)
@@ -313,6 +325,7 @@ class LoopGate:
         finally:
             self._is_in_step = False
 
+    @_disable_dynamo
     def _begin_step(self, optimizer: Optimizer) -> bool:
         """Account for a step of `optimizer` after its passes, and return whether it should change the parameters."""
         assert self._session is not None

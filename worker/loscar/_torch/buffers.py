@@ -54,7 +54,8 @@ class TensorRef:
         if any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)):
             setattr(self.owner, self.key, values.to(tensor))  # An expanded tensor's elements share memory.
         else:
-            tensor.copy_(values)
+            # Autograd must not see the write: a GAN keeps the generator's graph across the critic's step.
+            tensor.data.copy_(values)
 
 
 class BufferSync:

@@ -134,7 +134,7 @@ class FlatModel:
         self._shard_start = 0
         self._storage_map = _move_to_storages(self._parameters)
         self.shadow_weights = ShadowWeights(self._parameters, self.storage_offsets)
-        self.constraints = WeightConstraints(self._parameters, self.shadow_weights.is_tracking)
+        self.constraints = WeightConstraints(self._parameters, self.shadow_weights.trains_model)
         self._shard_views: list[FlatModel] = []
         self.change_detector = ModelChangeDetector(module, dict(named))
 

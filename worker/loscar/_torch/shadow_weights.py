@@ -111,6 +111,10 @@ class ShadowWeights:
             )
         self._optimizers[id(optimizer)] = optimizer
 
+    def trains_model(self, optimizer: Optimizer) -> bool:
+        """Return whether `optimizer` trains this model, also before its first step."""
+        return self.is_tracking(optimizer) or self._is_new(optimizer)
+
     def is_tracking(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer` has taken a step on this model."""
         return id(optimizer) in self._optimizers

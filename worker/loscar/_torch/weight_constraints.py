@@ -91,7 +91,8 @@ class _ClampBounds:
         self._candidates = torch.where(was_moved_back, extremes, self._candidates)
 
     def apply(self) -> None:
-        self._parameter.clamp_(self._bounds[0], -self._bounds[1])
+        # Autograd must not see the write: a GAN keeps the generator's graph across the critic's step.
+        self._parameter.detach().data.clamp_(self._bounds[0], -self._bounds[1])
 
 
 class WeightConstraints:
