@@ -88,6 +88,7 @@ nav:
       - "Tutorial: fine-tune an LLM with LoRA": tutorial-lora.md
   - Guides:
       - Run an existing script: guides/existing-script.md
+      - Split a script's work: guides/split-work.md
       - Write a training loop: guides/training-loop.md
       - Hugging Face and Lightning: guides/huggingface.md
       - Run length, batch size and learning rate: guides/run-length.md

@@ -89,7 +89,7 @@ def main() -> int:
         _bench.Target("time_equal", round(times[EQUAL], 3), "at most", 0.42),
         _bench.Target("time_unequal", round(times[UNEQUAL], 3), "at most", 0.7),
         _bench.Target("excess_loss", round(excess_losses[EQUAL], 4), "at most", 0.02),
-        _bench.Target("saved_equal_models", are_equal, "is", True),
+        _bench.Target("saved_equal_models", are_equal, "exactly", True),
     ]
     headings = ["Speeds", "Seeds", "Time", "Ideal time", "Test loss", "Loss against one machine"]
     return _bench.finish("split_work", arguments, {"alone_s": round(alone[0].duration_s, 1)}, headings, rows, targets)

@@ -39,7 +39,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
     text = "split the data of COMMAND's shuffling DataLoader among the workers; all need the same dataset"
     parser.add_argument("--split-data", action="store_true", help=text)
-    text = "terminate COMMAND when the run finishes; for training loops that use no DataLoader"
+    text = "terminate COMMAND when the run finishes; for loops that never end by themselves"
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
     text = "write --result and --rounds-log into this run directory for `loscar report`"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
