@@ -125,6 +125,48 @@ def test_metrics_compare_outputs_with_their_own_labels(
                 assert (export(logits.argmax(-1)) == export(tokens)).all()
 
 
+class TokenSumCopier(Copier):
+    """Returns its part of a step's mean loss, as the language models of Transformers do."""
+
+    def forward(self, tokens: Tensor, *, labels: Tensor, num_items_in_batch: Tensor) -> Any:  # type: ignore[override]
+        total = functional.cross_entropy(self.table(tokens).transpose(1, 2), labels, reduction="sum")
+        return {"loss": total / num_items_in_batch}
+
+
+def test_losses_that_are_weighted_by_tokens_add_up_to_the_mean_of_the_step(split_run: Any) -> None:
+    model = TokenSumCopier()
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for step in range(STEPS):
+            batches = [torch.randint(VOCABULARY, (4, length)) for length in (3 + step, 40)]
+            labels = [tokens.index_fill(1, torch.arange(2), -100) for tokens in batches]
+            count = sum(batch.ne(-100).sum() for batch in labels)
+            logged = 0.0
+            for tokens, targets in zip(batches, labels, strict=True):
+                loss = model(tokens, labels=targets, num_items_in_batch=count)["loss"]
+                loss.backward()
+                logged += loss.item()
+            optimizer.step()
+            assert logged == pytest.approx(COPIER_LOSS, rel=0.01)
+    assert not model.calls[False]
+
+
+@pytest.mark.parametrize("uses_numpy", [False, True])
+def test_forward_passes_that_cannot_be_skipped_cause_a_warning(
+    uses_numpy: bool, split_run: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = Copier()
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for _ in range(STEPS):
+            for tokens in torch.randint(VOCABULARY, (3, 4, 8)):
+                cross_entropy(logits := model(tokens), tokens).backward()
+                if uses_numpy:
+                    logits.argmax(-1).numpy()
+            optimizer.step()
+    assert caplog.text.count("only the backward passes are split") == uses_numpy
+
+
 def test_collected_outputs_cause_a_warning(split_run: Any, caplog: pytest.LogCaptureFixture) -> None:
     model = Copier()
     optimizer = SGD(model.parameters(), 1e-6)

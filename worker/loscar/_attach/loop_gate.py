@@ -36,6 +36,9 @@ from loscar.session import Session
 
 log = logging.getLogger("loscar.worker")
 
+FORWARD_CHECK_PASSES = 20
+"""Number of skipped passes after which the worker checks whether they avoid the forward computation."""
+
 
 class _SkippedStepError(Exception):
     """Leaves an optimizer's `step` after its closure, before the parameters change."""
@@ -66,6 +69,7 @@ class LoopGate:
         self._trains_model: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
         self._training_sites: set[Hashable] = set()
         self._num_steps = 0
+        self._num_skipped_passes = 0
         self._weight: float | None = None  # Of the current pass's gradient; 0 if it is skipped, None if undecided.
         self._version: int | None = None  # Of a parameter, at the end of the last pass of the current step.
         self._zero_gradients: dict[Tensor, Tensor | None] = {}  # A template if the gradient is sparse.
@@ -237,6 +241,7 @@ class LoopGate:
         weight = self._pass_weight()
         if replay.was_skipped:
             self._fill_missing_gradients()
+            self._count_skipped_pass(replay)
         else:
             # A skipped pass gets here until its calls are known. The backward pass finds them and frees their graph.
             if self._splitter is not None and weight != 1:
@@ -254,6 +259,16 @@ class LoopGate:
                 "the model's forward pass cannot be skipped, because the script does not call a module that returns "
                 "tensors, or calls it inside a compiled function",
                 "call model(inputs), and compile the model instead of the training step",
+            )
+
+    def _count_skipped_pass(self, replay: OutputReplay) -> None:
+        """Count a skipped pass, and warn once if most of them have needed the model's true outputs."""
+        self._num_skipped_passes += 1
+        is_due = self._num_skipped_passes == FORWARD_CHECK_PASSES and self._splitter is not None
+        if is_due and 2 * replay.num_calls_for_logging > FORWARD_CHECK_PASSES:
+            log.warning(
+                "the script needs the model's true outputs for every batch, for example for a metric in NumPy, so "
+                "only the backward passes are split. Every machine computes all forward passes"
             )
 
     def _run_backward(self, backward: Callable[..., None], *args: Any, **kwargs: Any) -> None:

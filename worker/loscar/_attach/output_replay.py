@@ -34,6 +34,9 @@ log = logging.getLogger("loscar.worker")
 VALUE_EXPORTS = frozenset({"numpy", "tolist", "__array__", "__dlpack__"})
 """Tensor methods that hand values to code whose results cannot be replayed."""
 
+IGNORED_LABEL = -100
+"""The label of tokens that the losses of PyTorch and Transformers leave out."""
+
 CallSite = tuple[tuple[str, int], ...]
 
 
@@ -103,6 +106,13 @@ class _Recording:
         plain = _as_plain(leaf).detach()
         return plain if plain.dim() else plain.clone()
 
+    def scale_loss(self, factor: Tensor) -> None:
+        """Multiply the scalars that required gradients by `factor`."""
+        self._leaves = [
+            leaf * factor.to(leaf) if has_grad and leaf.dim() == 0 else leaf
+            for has_grad, leaf in zip(self._requires_grad, self._leaves, strict=True)
+        ]
+
     def rebuild(self, like: _Recording | None = None) -> Any:
         """Return the value. Its tensors require gradients if they did, or if those of the recording `like` did."""
         flags = self._requires_grad
@@ -122,6 +132,22 @@ class _ModelCall:
 
     output: _Recording
     input_shapes: list[torch.Size]
+    token_fraction: Tensor | None
+
+    def reweight_loss(self, token_fraction: Tensor | None) -> None:
+        """Give the loss the weight of a new batch, so that the losses of a step add up to a mean over tokens."""
+        if token_fraction is not None and self.token_fraction is not None:
+            self.output.scale_loss(token_fraction / self.token_fraction)
+            self.token_fraction = token_fraction
+
+
+def _token_fraction(kwargs: dict[str, Any]) -> Tensor | None:
+    """Return a batch's fraction of the labels in its step, if a Transformers model weights its loss with that."""
+    labels, total = kwargs.get("shift_labels", kwargs.get("labels")), kwargs.get("num_items_in_batch")
+    if not isinstance(labels, Tensor) or total is None:
+        return None
+    count = labels.ne(IGNORED_LABEL).sum().clamp(min=1)
+    return count / torch.as_tensor(total).to(count.device).sum().clamp(min=1)
 
 
 @dataclass(slots=True)
@@ -160,6 +186,7 @@ class OutputReplay:
         was_skipped: Whether the current pass has an output without an autograd graph.
         has_outputs: Whether the current pass has called an intercepted module at all.
         num_computed_calls: Number of intercepted calls that were not replayed.
+        num_calls_for_logging: How many of them belonged to skipped passes.
         is_suspended: Whether a module or a backward pass is running, in which nothing is intercepted.
     """
 
@@ -175,6 +202,7 @@ class OutputReplay:
         self.was_skipped = False
         self.has_outputs = False
         self.num_computed_calls = 0
+        self.num_calls_for_logging = 0
         self._should_skip = should_skip
         self._on_carried_state = on_carried_state
         self._is_training = is_training
@@ -285,11 +313,12 @@ class OutputReplay:
                 self._begin_pass(is_skipped=is_skipped)
             if is_skipped and self._fits(previous, shapes):
                 self._has_other_shapes |= shapes != previous.input_shapes
+                previous.reweight_loss(_token_fraction(kwargs))
                 return self._replay(previous.output, partial(self._compute_for_logging, module, call), args, kwargs)
             if is_skipped:
                 self._compute_replayed()
                 output = _Recording(self._compute_for_logging(module, call, *args, **kwargs))
-                self._calls[site] = _ModelCall(output, shapes)
+                self._calls[site] = _ModelCall(output, shapes, _token_fraction(kwargs))
                 return self._mark(output.rebuild(like=previous.output), is_replayed=False)
 
         if any(tensor.is_replayed for tensor in inherited):
@@ -299,7 +328,7 @@ class OutputReplay:
         del previous
         self._calls.pop(site, None)  # Free the old output before the model allocates a new one.
         value = self._compute(call, args, kwargs)
-        self._calls[site] = _ModelCall(_Recording(value), shapes)
+        self._calls[site] = _ModelCall(_Recording(value), shapes, _token_fraction(kwargs))
         if not is_training:
             for leaf in pytree.tree_leaves(value):
                 if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
@@ -323,6 +352,7 @@ class OutputReplay:
 
     def _compute_for_logging(self, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call the module without gradients, and leave the statistics of its normalization layers unchanged."""
+        self.num_calls_for_logging += 1
         layers = (layer for layer in module.modules() if getattr(layer, "track_running_stats", False))
         statistics = [(buffer, buffer.clone()) for layer in layers for buffer in layer.buffers()]
         with torch.no_grad():
