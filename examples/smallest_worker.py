@@ -8,6 +8,7 @@ It fits 64 weights and a bias, laid out like `torch.nn.Linear(64, 1)`, so a regu
 
 from __future__ import annotations
 
+import hashlib
 import os
 import queue
 import struct
@@ -113,8 +114,24 @@ def select(kind: int, seed: int, round_: int, d: int, k: int) -> np.ndarray:
 
 # --- Wire dtypes: proto/SPEC.md ---
 
-GROUP_SIZE = {"int8": 512, "int4": 128, "int2": 128}  # Number of values that have a common scale.
-LEVELS = {"int4": np.array([0, *range(-7, 8)], np.float32), "int2": np.array([1, -1, 3.5, -3.5], np.float32)}
+GROUP_SIZE = {"int8": 512, "int4": 128, "int2": 256, "int1": 256}  # Number of values that have a common scale.
+LEVELS = {"int4": [0, *range(-7, 8)], "int2": [1, -1, 3, -3], "int1": [1, -1]}
+SIGNS = 1 - 2.0 * np.unpackbits(np.frombuffer(hashlib.sha256(b"loscar").digest(), "u1"), bitorder="little")
+ROTATION = np.array([[(-1) ** (i & j).bit_count() for j in range(256)] for i in range(256)]) * SIGNS / 16
+
+
+def quantize(group: np.ndarray, dtype: str) -> tuple[bytes, np.ndarray]:
+    """Return the encoded scale of a group and its codes. In int2 and int1, this worker rotates every whole group."""
+    if dtype in ("int8", "int4"):
+        scale = np.abs(group).max() / (127 if dtype == "int8" else 7)
+        integers = np.rint(group / max(scale, 1e-30))
+        return (scale.tobytes(), integers) if dtype == "int8" else (scale.tobytes()[2:], integers + 8)
+    is_rotated = group.size == 256
+    group = ROTATION @ group if is_rotated else group
+    codes = (group < 0) + 2 * (np.abs(group) > 1.25 * np.abs(group).mean()) * (dtype == "int2")
+    levels = np.array(LEVELS[dtype])[codes]
+    scale = abs(np.float32(levels @ group / (levels @ levels)))
+    return (-scale if is_rotated else scale).tobytes()[2:], codes
 
 
 def encode(values: np.ndarray, dtype: str) -> bytes:
@@ -126,19 +143,12 @@ def encode(values: np.ndarray, dtype: str) -> bytes:
         return (bits + 0x7FFF + (bits >> 16 & 1) >> 16).astype("<u2").tobytes()
     if dtype not in GROUP_SIZE:
         raise SystemExit(f"this worker does not know wire dtype {dtype}")
-    scales, codes = [], []
-    for group in np.split(values, range(GROUP_SIZE[dtype], values.size, GROUP_SIZE[dtype])):
-        magnitudes = np.abs(group)
-        scale = {"int8": magnitudes.max() / 127, "int4": magnitudes.max() / 7, "int2": magnitudes.mean() * 9 / 16}[
-            dtype
-        ]
-        scales.append(np.float32(scale).tobytes()[0 if dtype == "int8" else 2 :])
-        scaled = group / max(scale, 1e-30)
-        codes.append((scaled < 0) + 2 * (np.abs(scaled) > 2.25) if dtype == "int2" else np.rint(scaled))
+    groups = np.split(values, range(GROUP_SIZE[dtype], values.size, GROUP_SIZE[dtype]))
+    scales, codes = zip(*(quantize(group, dtype) for group in groups), strict=True)
     if dtype == "int8":
         return b"".join(scale + code.astype("i1").tobytes() for scale, code in zip(scales, codes, strict=True))
-    per_byte = 2 if dtype == "int4" else 4
-    flat = np.concatenate(codes).astype("u1") + (8 if dtype == "int4" else 0)
+    per_byte = 8 // int(dtype[3:])
+    flat = np.concatenate(codes).astype("u1")
     packed = np.resize(np.append(flat, np.zeros(per_byte, "u1")), (ceil_div(flat.size, per_byte), per_byte))
     return b"".join(scales) + (packed << np.arange(0, 8, 8 // per_byte, "u1")).sum(1, dtype="u1").tobytes()
 
@@ -152,16 +162,17 @@ def decode(data: bytes, dtype: str, max_count: int) -> np.ndarray:
     if dtype == "int8":
         groups = [data[i : i + 516] for i in range(0, len(data), 516)]
         return np.concatenate([np.frombuffer(group[4:], "i1") * np.frombuffer(group[:4], "<f4") for group in groups])
-    per_byte = 2 if dtype == "int4" else 4
-    if len(data) != 2 * ceil_div(max_count, 128) + ceil_div(
-        max_count, per_byte
-    ):  # More chunks follow, so all groups are full.
-        max_count = len(data) // (2 + 128 // per_byte) * 128
-    num_groups = ceil_div(max_count, 128)
-    scales = data[: 2 * num_groups]
-    packed = np.frombuffer(data, "u1", offset=2 * num_groups)
+    per_byte, size = 8 // int(dtype[3:]), GROUP_SIZE[dtype]
+    if len(data) != 2 * ceil_div(max_count, size) + ceil_div(max_count, per_byte):
+        max_count = len(data) // (2 + size // per_byte) * size  # More chunks follow, so all groups are full.
+    scales = decode(data[: 2 * ceil_div(max_count, size)], "bfloat16", 0)
+    packed = np.frombuffer(data, "u1", offset=2 * scales.size)
     codes = packed[:, None] >> np.arange(0, 8, 8 // per_byte, "u1") & len(LEVELS[dtype]) - 1
-    return LEVELS[dtype][codes.reshape(-1)[:max_count]] * np.repeat(decode(scales, "bfloat16", 0), 128)[:max_count]
+    levels = np.array(LEVELS[dtype], np.float32)[codes.reshape(-1)[:max_count]]
+    groups = levels[: max_count // size * size].reshape(-1, size)
+    if (rotated := np.flatnonzero(np.signbit(scales[: len(groups)]))).size:
+        groups[rotated] = groups[rotated] @ ROTATION + 0.0  # Adding zero turns -0 into 0.
+    return levels * np.repeat(np.abs(scales), size)[:max_count]
 
 
 def unpack(chunk: pb.SnapshotChunk) -> np.ndarray:

@@ -85,13 +85,19 @@ def run_loscar(options: argparse.Namespace, aggregation: Aggregation, machines: 
     """Simulate one LOSCAR run, possibly with a single machine."""
     weight = options.params / sum(p.numel() for p in new_model().parameters())
     seconds, steps_s = options.steps * STEP_S, step_times(machines, STEP_S, SLOWDOWN)
-    config = RunConfig(seed=seed, aggregation=aggregation, duration_s=seconds, eval_every=options.eval_every)
+    config = RunConfig(
+        seed=seed,
+        aggregation=aggregation,
+        duration_s=seconds,
+        eval_every=options.eval_every,
+        wire_dtype=options.wire_dtype,
+    )
     limits = ServerLimits(machines, worker_timeout_s=1e9, round_timeout_s=1e9, sizes=scaled_sizes(weight))
     large = {"limits": limits, "max_virtual_s": 1e9, "payload_scale": weight}
     result, curve = simulated(config, options.lr, steps_s, parse_links(options.link, machines), **large)
     assert result.tuner is not None
     every = result.tuner.sweep_length * seconds / max(1, result.rounds) / STEP_S
-    return {"curve": curve, "every": round(every, 1)}
+    return {"curve": curve, "every": round(every, 1), "wire_dtype": result.tuner.wire_dtype.value}
 
 
 class DiLoCoBaseline:
@@ -258,6 +264,7 @@ def main() -> int:
     )
     parser.add_argument("--steps", type=int, default=1000, help="steps of the fast machines (default 1000)")
     parser.add_argument("--lr", type=float, default=1e-3, help="learning rate (default .001, the best for one machine)")
+    parser.add_argument("--wire-dtype", type=WireDtype, help="wire dtype of LOSCAR (default: auto-tuned)")
     parser.add_argument("--seeds", default="0,1,2", help="default 0,1,2")
     parser.add_argument("--ways", default=",".join(SYSTEMS), help="comma-separated systems (default: all)")
     parser.add_argument("--eval-every", type=int, default=EVAL_EVERY, help="rounds between evaluations (default 100)")

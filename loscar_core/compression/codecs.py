@@ -1,4 +1,7 @@
-"""The codecs that convert float32 values to the little-endian bytes of each wire dtype, and back."""
+"""The codecs that convert float32 values to the little-endian bytes of a wire dtype, and back.
+
+The codecs with less than a byte per value are in `packed.py`.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +26,6 @@ OUTGOING_VALUES_LABEL: Final = "values to send"
 _SCALE_SIZE: Final = 4
 _VALUES_PER_PASS: Final = 1 << 15
 """Number of values processed at a time, so that intermediate results stay in the CPU cache."""
-_GROUP_SIZE: Final = 128
-"""Number of values that share a scale in int4 and int2."""
-_PACKED_BYTES_PER_PASS: Final = 1 << 14
-"""Bytes of int4 or int2 codes per pass. Larger passes need scratch arrays that `malloc` maps afresh each time."""
-_FLOAT32_MAX: Final = np.finfo(np.float32).max
-_INT4_MIN_PEAK: Final = np.float32(2.0**-120)
-"""Lower limit of max|x| in int4, which keeps 7 / max|x| finite."""
-_INT2_MAX_SCALE: Final = np.float32(2.0**120)
-"""Upper limit of the scale in int2, which keeps the largest level, 3.5 times the scale, finite."""
 _FLOAT16_MAX: Final = np.float32(65504.0)
 _BFLOAT16_MAX: Final = np.float32(float.fromhex("0x1.fep+127"))
 _SMALLEST_NORMAL: Final = np.finfo(np.float32).smallest_normal
@@ -220,128 +214,3 @@ class Int8Codec:
         if integers.size and int(integers.min()) < -self._LIMIT:
             raise MalformedMessageError(f"an integer is below -{self._LIMIT:g}")
         np.multiply(integers, scales, out=out, dtype=np.float32)
-
-
-class _BitPackedCodec:
-    """Base class of the codecs with several codes per byte, the first in the lowest bits.
-
-    A payload has one bfloat16 scale for each group of 128 values, followed by all codes. A value decodes to
-    LEVELS[code] * scale, a single float32 product that is the same on every machine.
-    """
-
-    LEVELS: tuple[float, ...]
-
-    def __init__(self) -> None:
-        bits = len(self.LEVELS).bit_length() - 1
-        self.itemsize = bits / 8
-        self._codes_per_byte = 8 // bits
-        self._values_per_pass = _PACKED_BYTES_PER_PASS * self._codes_per_byte
-        codes = np.arange(256)[:, np.newaxis] >> np.arange(0, 8, bits) & len(self.LEVELS) - 1
-        # Maps a byte to the levels of its codes. A void dtype is copied as raw bytes and needs no alignment.
-        self._table = np.array(self.LEVELS, np.float32)[codes].view(f"V{4 * self._codes_per_byte}").ravel()
-        # Multiplying a word with one code per byte by this constant packs all the codes into its highest byte.
-        self._packing_multiplier = np.array(
-            sum(1 << (8 - bits) * (i + 1) for i in range(self._codes_per_byte)), f"<u{self._codes_per_byte}"
-        )
-        # The bfloat16 bit pattern of the largest scale for which all levels decode to finite values.
-        self._max_scale_bits = int((_FLOAT32_MAX / np.float32(max(self.LEVELS))).view(np.uint32)) >> 16
-
-    def size(self, count: int) -> int:
-        return 2 * ceil_div(count, _GROUP_SIZE) + ceil_div(count, self._codes_per_byte)
-
-    def encode(self, values: Floats) -> bytes:
-        scales, packed = [], []
-        for start in range(0, values.size, self._values_per_pass):
-            block = values[start : start + self._values_per_pass]
-            last_group_size = block.size % _GROUP_SIZE or _GROUP_SIZE
-            if last_group_size < _GROUP_SIZE:
-                block = np.concatenate((block, np.zeros(_GROUP_SIZE - last_group_size, np.float32)))
-            group_scales, codes = self._quantize(block.reshape(-1, _GROUP_SIZE), last_group_size)
-            scales.append(group_scales.astype("<f4", copy=False).view("<u2")[1::2].tobytes())
-            words = codes.reshape(-1).view(self._packing_multiplier.dtype)
-            words *= self._packing_multiplier
-            packed.append(words.view(np.uint8)[self._codes_per_byte - 1 :: self._codes_per_byte].tobytes())
-        return b"".join(scales + packed)[: self.size(values.size)]
-
-    def _quantize(self, groups: Floats, last_group_size: int) -> tuple[Floats, NDArray[np.uint8]]:
-        """Return the scale of each row of `groups` and the code of each value.
-
-        Args:
-            groups: Float32 values of shape (number of groups, 128).
-            last_group_size: Number of values in the last row, which is padded with zeros.
-
-        Raises:
-            NonFiniteError: If a value is NaN or infinite.
-        """
-        raise NotImplementedError
-
-    def decode(self, payload: Payload, out: Floats) -> None:
-        packed = np.frombuffer(payload, np.uint8)
-        split = 2 * ceil_div(out.size, _GROUP_SIZE)
-        scales = self._decode_scales(packed[:split].view("<u2"))
-        packed = packed[split:]
-        for start in range(0, out.size, self._values_per_pass):
-            target = out[start : start + self._values_per_pass]
-            code_bytes = packed[start // self._codes_per_byte : (start + self._values_per_pass) // self._codes_per_byte]
-            is_aligned = target.size % _GROUP_SIZE == 0
-            block = target if is_aligned else np.zeros(ceil_div(target.size, _GROUP_SIZE) * _GROUP_SIZE, np.float32)
-            # Every byte is in the table; the default mode would copy the output.
-            self._table.take(
-                code_bytes, out=block[: code_bytes.size * self._codes_per_byte].view(self._table.dtype), mode="clip"
-            )
-            groups = block.reshape(-1, _GROUP_SIZE)
-            groups *= scales[start // _GROUP_SIZE :][: len(groups)]
-            if not is_aligned:
-                target[:] = block[: target.size]
-
-    def _decode_scales(self, upper_bits: NDArray[np.uint16]) -> Floats:
-        """Validate bfloat16 scales, and return them as float32 of shape (number of groups, 1)."""
-        scales = np.left_shift(upper_bits, 16, dtype=np.uint32).view(np.float32)
-        if upper_bits.size and upper_bits.max() > self._max_scale_bits:
-            if not np.isfinite(scales).all():
-                raise NonFiniteError("received values: a scale is not finite")
-            if np.signbit(scales).any():
-                raise MalformedMessageError("a scale is negative")
-            raise NonFiniteError("received values: a scale is so large that its values overflow")
-        return scales[:, np.newaxis]
-
-
-class Int4Codec(_BitPackedCodec):
-    """Quantizes to integers in [-7, 7], stored plus 8, with the scale max|x| / 7. The unused code 0 decodes to 0."""
-
-    LEVELS = (0, *range(-7, 8))
-
-    def _quantize(self, groups: Floats, last_group_size: int) -> tuple[Floats, NDArray[np.uint8]]:
-        scratch = np.abs(groups)
-        # Non-negative floats sort like their bit patterns, and the integer maximum is twice as fast.
-        peaks = np.maximum.reduce(scratch.view(np.int32), axis=1).view(np.float32)
-        if not np.maximum.reduce(peaks) < np.inf:
-            require_finite(groups.reshape(-1), OUTGOING_VALUES_LABEL)
-        np.maximum(peaks, _INT4_MIN_PEAK, out=peaks)
-        np.multiply(groups, (np.float32(7) / peaks)[:, np.newaxis], out=scratch)
-        scratch += np.float32(8.5)  # Truncation then rounds to the codes 1 to 15.
-        return peaks / np.float32(7), scratch.astype(np.uint8)
-
-
-class Int2Codec(_BitPackedCodec):
-    """Quantizes to a sign and one of two magnitudes.
-
-    The scale and the threshold between the magnitudes are close to the Lloyd-Max optimum for normally distributed
-    values. For any input, the quantization error is smaller than the input, so error feedback stays bounded.
-    """
-
-    LEVELS = (1.0, -1.0, 3.5, -3.5)
-
-    def _quantize(self, groups: Floats, last_group_size: int) -> tuple[Floats, NDArray[np.uint8]]:
-        magnitudes = np.abs(groups)
-        scales = np.einsum("ij->i", magnitudes)
-        scales *= np.float32(0.5625 / _GROUP_SIZE)  # The scale is 0.5625 times the mean magnitude.
-        scales[-1] *= _GROUP_SIZE / last_group_size
-        if not np.maximum.reduce(scales) < _INT2_MAX_SCALE:
-            require_finite(groups.reshape(-1), OUTGOING_VALUES_LABEL)
-            np.minimum(scales, _INT2_MAX_SCALE, out=scales)
-        large = np.greater(magnitudes, (scales * np.float32(2.25))[:, np.newaxis]).view(np.uint8)
-        codes = np.less(groups, 0).view(np.uint8)
-        codes += large
-        codes += large
-        return scales, codes

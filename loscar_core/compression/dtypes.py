@@ -10,6 +10,7 @@ A vector may be split at multiples of `QUANTIZATION_BLOCK_SIZE` without changing
 from __future__ import annotations
 
 import bisect
+import math
 from enum import Enum
 
 import numpy as np
@@ -21,13 +22,12 @@ from loscar_core.compression.codecs import (
     Codec,
     Float16Codec,
     Float32Codec,
-    Int2Codec,
-    Int4Codec,
     Int8Codec,
 )
 from loscar_core.compression.codecs import QUANTIZATION_BLOCK_SIZE as QUANTIZATION_BLOCK_SIZE
 from loscar_core.compression.codecs import Payload as Payload
 from loscar_core.compression.codecs import require_finite as require_finite
+from loscar_core.compression.packed import Int4Codec, PackedCodec, RotatingCodec
 from loscar_core.errors import DivergedError, MalformedMessageError
 
 
@@ -45,7 +45,8 @@ class WireDtype(Enum):
     FLOAT16 = "float16", Float16Codec()
     INT8 = "int8", Int8Codec()
     INT4 = "int4", Int4Codec()
-    INT2 = "int2", Int2Codec()
+    INT2 = "int2", RotatingCodec(bits=2)
+    INT1 = "int1", RotatingCodec(bits=1)
 
     _value_: str
     codec: Codec
@@ -71,7 +72,7 @@ def payload_size(wire_dtype: WireDtype, count: int) -> int:
 def value_count(wire_dtype: WireDtype, size: int, max_count: int) -> int:
     """Return the number of values in a payload of `size` bytes.
 
-    With int4 and int2, several counts have the same size. The result is `max_count`, the number of values still
+    With int4, int2 and int1, several counts have the same size. The result is `max_count`, the number of values still
     expected, if that fits, and otherwise the largest count that fits.
 
     Raises:
@@ -132,6 +133,8 @@ def decode(
     else:
         out = np.empty(count, dtype=np.float32)
         wire_dtype.codec.decode(payload, out)
+        if max_magnitude is not None and _scales_prove_bound(payload, wire_dtype, count, max_magnitude):
+            return out
     # The bounds check also detects NaN and infinity, which saves a pass over the values.
     if max_magnitude is not None and count > 0:
         if not (out.max() <= max_magnitude and out.min() >= -max_magnitude):
@@ -149,11 +152,80 @@ def decode_into(payload: Payload, wire_dtype: WireDtype, out: NDArray[np.float32
         MalformedMessageError: If `out` is unsuitable, or the payload has the wrong size or an invalid encoding.
         NonFiniteError: If a value is NaN or infinite.
     """
+    _check_output(out)
+    _check_payload(payload, wire_dtype, out.size)
+    wire_dtype.codec.decode(payload, out)
+
+
+def decode_add(payload: Payload, wire_dtype: WireDtype, out: NDArray[np.float32], factor: float = 1.0) -> None:
+    """Compute `out += float32(factor) * decode(payload)`, in one pass for int4, int2 and int1.
+
+    `out` is a contiguous and writable 1-D float32 array. It is not changed if an error is raised.
+
+    Raises:
+        MalformedMessageError: If `out` is unsuitable, or the payload has the wrong size or an invalid encoding.
+        NonFiniteError: If a decoded value is NaN or infinite.
+    """
+    _check_output(out)
+    _check_payload(payload, wire_dtype, out.size)
+    if isinstance(wire_dtype.codec, PackedCodec):
+        wire_dtype.codec.decode_add(payload, out, factor)
+    else:
+        values = decode(payload, wire_dtype, out.size)
+        out += values if factor == 1 else np.float32(factor) * values
+
+
+def encode_and_subtract(values: NDArray[np.float32], wire_dtype: WireDtype) -> bytes:
+    """Encode a contiguous and writable 1-D float32 array, and replace its values by their quantization errors.
+
+    Raises:
+        MalformedMessageError: If `values` is unsuitable.
+        NonFiniteError: If a value is NaN or infinite. `values` is not changed then.
+    """
+    payload = encode(values, wire_dtype)
+    decode_add(payload, wire_dtype, values, -1.0)
+    return payload
+
+
+def validate_payload(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float | None = None) -> None:
+    """Raise the error that `decode` would raise. For int4, int2 and int1, this usually reads only the scales."""
+    _check_payload(payload, wire_dtype, count)
+    if not _scales_prove_bound(payload, wire_dtype, count, math.inf if max_magnitude is None else max_magnitude):
+        decode(payload, wire_dtype, count, max_magnitude)
+
+
+def payload_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> NDArray[np.float32]:
+    """Return the Euclidean norm of each block of 512 encoded values, as ⌈count/512⌉ float32.
+
+    int4, int2 and int1 are not decoded for this, so the result may differ from the decoded values' norms by rounding.
+
+    Raises:
+        MalformedMessageError: If the payload has the wrong size or an invalid encoding.
+        NonFiniteError: If a value is NaN or infinite.
+    """
+    _check_payload(payload, wire_dtype, count)
+    codec = wire_dtype.codec
+    if isinstance(codec, PackedCodec):
+        squares = codec.squared_norms(payload, count)
+        per_block = QUANTIZATION_BLOCK_SIZE // codec.group_size
+    else:
+        squares = np.square(decode(payload, wire_dtype, count), dtype=np.float64)
+        per_block = QUANTIZATION_BLOCK_SIZE
+    norms = np.sqrt(np.add.reduceat(squares, np.arange(0, squares.size, per_block)))
+    finite_norms: NDArray[np.float32] = np.minimum(norms, np.finfo(np.float32).max).astype(np.float32)
+    return finite_norms
+
+
+def _scales_prove_bound(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float) -> bool:
+    """Return whether the payload's scales alone show that no value's magnitude exceeds `max_magnitude`."""
+    codec = wire_dtype.codec
+    return isinstance(codec, PackedCodec) and codec.magnitude_bound(payload, count) <= max_magnitude
+
+
+def _check_output(out: NDArray[np.float32]) -> None:
     _check_vector(out)
     if not out.flags.c_contiguous or not out.flags.writeable:
         raise MalformedMessageError("the output must be contiguous and writable")
-    _check_payload(payload, wire_dtype, out.size)
-    wire_dtype.codec.decode(payload, out)
 
 
 def _check_vector(values: NDArray[np.float32]) -> None:

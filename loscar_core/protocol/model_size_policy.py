@@ -39,6 +39,7 @@ class MemoryPolicy:
             again when they are needed.
         spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files.
         avoids_snapshots: Whether the server tolerates more lag before it marks a straggler or resends the model.
+        compiles_codecs: Whether processes load the compiled codecs, which takes time and memory.
         max_stragglers_in_memory: Number of stragglers' replicas that the server keeps in RAM. Others are in files.
     """
 
@@ -54,6 +55,7 @@ class MemoryPolicy:
     keeps_contributions_encoded: bool
     spills_to_disk: bool
     avoids_snapshots: bool
+    compiles_codecs: bool
     max_stragglers_in_memory: int
 
     @staticmethod
@@ -77,6 +79,7 @@ class MemoryPolicy:
             keeps_contributions_encoded=very_large,
             spills_to_disk=very_large,
             avoids_snapshots=very_large,
+            compiles_codecs=num_parameters >= limits.compiled_codec_model_size,
             max_stragglers_in_memory=limits.straggler_memory_size // max(1, num_parameters),
         )
 

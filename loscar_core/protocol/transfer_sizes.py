@@ -19,6 +19,7 @@ class MemoryLimits:
     Attributes:
         large_model_size: Models with more parameters get the "large" `MemoryPolicy`.
         very_large_model_size: Models with at least this many parameters get the "very large" `MemoryPolicy`.
+        compiled_codec_model_size: Models with at least this many parameters use the compiled codecs.
         straggler_memory_size: Total size of the stragglers' replicas that the server keeps in RAM.
         synced_buffer_budget: Total size of the buffers that are synchronized. A model with more parameters than this
             may synchronize as many buffer values as it has parameters.
@@ -28,6 +29,7 @@ class MemoryLimits:
 
     large_model_size: int = 1 << 22
     very_large_model_size: int = 1 << 26
+    compiled_codec_model_size: int = 1 << 24
     straggler_memory_size: int = 1 << 28
     synced_buffer_budget: int = 1 << 23
     max_integer_buffer_size: int = 1 << 16

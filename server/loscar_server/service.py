@@ -10,15 +10,18 @@ import asyncio
 import contextlib
 import logging
 import math
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import lru_cache
 
 import grpc
 
+from loscar_core.compression.packed import load_kernels
 from loscar_core.errors import LoscarError, MalformedMessageError, StopDeniedError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
 from loscar_core.server.allreduce import AllReducer
 from loscar_core.server.phases.base import ServerPhase
@@ -228,8 +231,12 @@ class ParameterService:
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
             case fx.MemberLeft(departure):
                 self._all_reducer.on_departure(departure, self.clock())
-            case fx.RunStarted(position) if position.round > 0 and self.machine.replica is not None:
-                self._all_reducer.on_recovery(self.machine.replica.members, self.clock())
+            case fx.RunStarted(position) if self.machine.replica is not None:
+                if position.round > 0:
+                    self._all_reducer.on_recovery(self.machine.replica.members, self.clock())
+                if MemoryPolicy.for_model(self.machine.replica.vector.size, self.machine.limits.sizes).compiles_codecs:
+                    # Rounds use the NumPy codecs until the thread has finished.
+                    threading.Thread(target=load_kernels, name="load kernels").start()
             case fx.RoundCommitted(position=position):
                 self.first_round = self.first_round or position.round
                 default_bytes = self.machine.limits.sizes.message_bytes

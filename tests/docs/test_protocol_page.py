@@ -10,7 +10,7 @@ from doc_pages import ROOT
 
 from loscar._sync.connection import may_retry
 from loscar._torch.flat_model import FlatModel
-from loscar_core.compression.dtypes import WireDtype, encode
+from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
 from loscar_core.protocol.config import run_id_from_name
@@ -35,6 +35,15 @@ def table(heading: str) -> list[list[str]]:
 def test_values() -> None:
     values = np.array([1, -2.5, 0.1, 0], np.float32)
     assert dict(table("Values")) == {kind.value: encode(values, kind).hex() for kind in WireDtype}
+
+
+def test_rotated_values_match_the_test_vectors() -> None:
+    values = np.zeros(256, np.float32)
+    values[[1, 70, 200]] = 4, -2, 1
+    for name, coded, decoded in table("Rotated values"):
+        assert encode(values, WireDtype(name)).hex() == coded
+        expected = [float(value) for value in decoded.split()]
+        assert decode(bytes.fromhex(coded), WireDtype(name), 256)[[0, 1, 70, 200]].tolist() == expected
 
 
 def test_parts() -> None:

@@ -88,7 +88,7 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
         ("--coordinates 0", "--coordinates must be at least 1, got '0'"),
         (
             "--wire-dtype float8",
-            "--wire-dtype must be one of float32, bfloat16, float16, int8, int4, int2, got 'float8'",
+            "--wire-dtype must be one of float32, bfloat16, float16, int8, int4, int2, int1, got 'float8'",
         ),
         ("--selection topk --method dppf", "--selection topk is not for method dppf"),
         ("--selection tail", "--selection must be one of"),

@@ -76,7 +76,12 @@ def test_encoding_matches_the_core(kind: WireDtype) -> None:
         actual, expected = example["encode"](values, kind.value), encode(values, kind)
         assert len(actual) == len(expected)
         assert np.array_equal(example["decode"](expected, kind.value, size), decode(expected, kind, size))
-        np.testing.assert_allclose(decode(actual, kind, size), decode(expected, kind, size), rtol=0.02)
+        if kind in (WireDtype.INT2, WireDtype.INT1):  # The encoders choose different rotations and scales.
+            errors = [np.square(decode(payload, kind, size) - values).sum() for payload in (actual, expected)]
+            assert errors[0] <= 1.2 * errors[1] + 1e-4
+            assert example["decode"](actual, kind.value, size).tobytes() == decode(actual, kind, size).tobytes()
+        else:
+            np.testing.assert_allclose(decode(actual, kind, size), decode(expected, kind, size), rtol=0.02)
 
 
 def test_unsupported_dtype_and_selection_are_reported() -> None:

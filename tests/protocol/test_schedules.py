@@ -29,6 +29,7 @@ SCHEDULES = {
     "int8": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT8),
     "int4": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT4),
     "int2": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT2),
+    "int1": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT1),
     "topk": RandomSchedule(
         cut=0.004, crash=0.001, deadlines=True, slow=True, joiners=1, selections=(SelectionKind.TOPK,)
     ),

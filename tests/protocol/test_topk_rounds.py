@@ -576,7 +576,7 @@ def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> Non
     rng = np.random.default_rng(3)
     unsent = (rng.normal(size=D) * 10.0 ** rng.uniform(-12, 0, D)).astype(np.float32)
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.TOPK, K, wire_dtype)
-    for _ in range(200 if wire_dtype is WireDtype.INT2 else 60):
+    for _ in range({WireDtype.INT1: 600, WireDtype.INT2: 200}.get(wire_dtype, 60)):
         no_buffers = np.empty(0, np.float32)
         record = make_worker_round(plan, 1, D, 0, SIZES).contribute(unsent.copy(), no_buffers, message_bytes=1 << 18)
         if record.sent_all_progress:

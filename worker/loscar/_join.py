@@ -34,9 +34,11 @@ from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.round_record import RoundRecord
 from loscar.session import Session
+from loscar_core.compression.packed import load_kernels
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.inclusion_table import MAX_SLOTS
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
@@ -248,6 +250,8 @@ def join(
         incarnation = make_incarnation_id(secret, os.urandom(16))
         request = JoinRequest(worker_name, secret, incarnation, slot, run_id, seen_end_marker)
         options = [ConnectionOptions(group, security, connect_timeout_s, server_timeout_s) for group in addresses]
+        if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
+            load_kernels()
         client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, observer))
         participant = Participant(client)
         if state_dict is not None:

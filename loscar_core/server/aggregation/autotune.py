@@ -38,7 +38,8 @@ MAX_SWEEP_STEPS = 20.0
 """Longest sweep, in steps of the fastest worker, that the tuner accepts in order to reduce the sync overhead."""
 
 MAX_TRANSFER_STEPS_BY_DTYPE = (
-    (WireDtype.INT2, math.inf),
+    (WireDtype.INT1, math.inf),
+    (WireDtype.INT2, 8.0),
     (WireDtype.INT4, 2.0),
     (WireDtype.INT8, 1.0),
     (WireDtype.BFLOAT16, 1.0),
@@ -339,8 +340,8 @@ class AutoTuner:
             self.pause_s = pause_s
 
     def _choose_dtype(self, per_byte_s: float, step_s: float) -> WireDtype:
-        """Return the wire dtype to use: the next narrower one if sending the model takes too many optimizer steps,
-        the next wider one if that is fast enough too, and otherwise the current one.
+        """Return the wire dtype to use: the widest one that is fast enough if sending the model takes too many
+        optimizer steps, the next wider one if that is fast enough too, and otherwise the current one.
         """
         dtypes = [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
         current, margin = dtypes.index(self.wire_dtype), math.sqrt(HYSTERESIS_FACTOR)
@@ -350,7 +351,8 @@ class AutoTuner:
             return per_byte_s * payload_size(dtype, self._num_parameters) / (max_steps * step_s) if step_s else math.inf
 
         if current > 0 and budget_used(current) > margin:
-            return dtypes[current - 1]
+            fast_enough = [index for index in range(1, current) if budget_used(index) <= margin]
+            return dtypes[max(fast_enough, default=0)]
         if current + 1 < len(dtypes) and budget_used(current + 1) * margin < 1:
             return dtypes[current + 1]
         return self.wire_dtype

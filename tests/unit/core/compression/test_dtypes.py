@@ -28,6 +28,7 @@ from loscar_core.errors import MalformedMessageError, NonFiniteError
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
 LOSSY = [dtype for dtype in WireDtype if dtype is not WireDtype.FLOAT32]
+PACKED = [WireDtype.INT4, WireDtype.INT2, WireDtype.INT1]
 finite = st.floats(width=32, allow_nan=False, allow_infinity=False)
 
 
@@ -52,7 +53,8 @@ def random_finite_bits(count: int, seed: int) -> NDArray[np.float32]:
 @pytest.mark.parametrize(
     ("dtype", "itemsize", "sizes"),
     [
-        (WireDtype.INT2, 0.25, [0, 3, 136, 139]),
+        (WireDtype.INT1, 0.125, [0, 3, 68, 71]),
+        (WireDtype.INT2, 0.25, [0, 3, 132, 135]),
         (WireDtype.INT4, 0.5, [0, 3, 264, 267]),
         (WireDtype.FLOAT32, 4, [0, 4, 2048, 2052]),
         (WireDtype.BFLOAT16, 2, [0, 2, 1024, 1026]),
@@ -174,7 +176,9 @@ def test_decode_into_rejects_unsuitable_output_arrays() -> None:
         (WireDtype.INT4, struct.pack("<HB", 0x7F80, 0x88)),
         (WireDtype.INT4, struct.pack("<HB", 0x7E13, 0x88)),  # 7 times this scale overflows
         (WireDtype.INT2, struct.pack("<HB", 0xFFC0, 0x00)),
-        (WireDtype.INT2, struct.pack("<HB", 0x7E93, 0x00)),  # 3.5 times this scale overflows
+        (WireDtype.INT2, struct.pack("<HB", 0x7C81, 0x00)),  # above the largest scale
+        (WireDtype.INT1, struct.pack("<HB", 0xFC81, 0x00)),
+        (WireDtype.INT1, struct.pack("<HB", 0x7F80, 0x00)),
         (WireDtype.INT8, struct.pack("<f2b", math.nan, 1, 2)),
         (WireDtype.INT8, struct.pack("<f2b", math.inf, 0, 0)),
         (WireDtype.INT8, struct.pack("<f2b", FLOAT32_MAX, 1, 1)),
@@ -317,7 +321,7 @@ def test_int8_rejects_a_negative_scale_and_minus_128(payload: bytes) -> None:
         decode(payload, WireDtype.INT8, 2)
 
 
-# --- int4 and int2
+# --- int4, int2 and int1
 
 
 def test_int4_layout() -> None:
@@ -334,12 +338,18 @@ def test_int4_layout() -> None:
 
 
 def test_int2_layout() -> None:
-    """The magnitudes are the scale and 3.5 times it; the scale is 9/16 of the mean magnitude."""
-    values = floats(1, -1, -5, 1, 8)  # The mean magnitude is 3.2 and the threshold is 4.05.
+    """The magnitudes are the scale and three times it; the scale minimizes the squared error."""
+    values = floats(2, -2, -6, 2, 6)
     payload = encode(values, WireDtype.INT2)
-    assert payload == struct.pack("<H", 0x3FE6) + bytes([0b00_11_01_00, 0b10])
-    scale = 1.796875
-    assert decode(payload, WireDtype.INT2, 5).tolist() == [scale, -scale, -3.5 * scale, scale, 3.5 * scale]
+    assert payload == struct.pack("<H", 0x4000) + bytes([0b00_11_01_00, 0b10])
+    assert decode(payload, WireDtype.INT2, 5).tolist() == values.tolist()
+
+
+def test_int1_layout() -> None:
+    values = floats(2, -2, -2, 2, 2, 2, 2, 2, -2)
+    payload = encode(values, WireDtype.INT1)
+    assert payload == struct.pack("<H", 0x4000) + bytes([0b110, 0b1])
+    assert decode(payload, WireDtype.INT1, 9).tolist() == values.tolist()
 
 
 @pytest.mark.parametrize(("dtype", "max_error"), [(WireDtype.INT4, 0.0145), (WireDtype.INT2, 0.12)])
@@ -351,7 +361,7 @@ def test_quantization_error_of_normal_values_is_bounded(dtype: WireDtype, max_er
 
 @settings(max_examples=200, deadline=None)
 @given(
-    dtype=st.sampled_from([WireDtype.INT4, WireDtype.INT2]),
+    dtype=st.sampled_from(PACKED),
     values=st.lists(st.floats(-(2.0**60), 2.0**60, width=32), min_size=1, max_size=300),
 )
 def test_quantization_error_is_smaller_than_the_input(dtype: WireDtype, values: list[float]) -> None:
@@ -361,7 +371,7 @@ def test_quantization_error_is_smaller_than_the_input(dtype: WireDtype, values: 
     assert np.square(error).sum() <= (1 - 0.3 / 128) * np.square(array, dtype=np.float64).sum()
 
 
-@pytest.mark.parametrize("dtype", [WireDtype.INT4, WireDtype.INT2])
+@pytest.mark.parametrize("dtype", PACKED)
 def test_packed_dtypes_handle_zeros_subnormals_and_the_largest_values(dtype: WireDtype) -> None:
     assert not round_trip(np.zeros(300, np.float32), dtype).any()
     assert np.abs(round_trip(floats(1e-45, -3e-44, 1e-40), dtype)).max() <= 2e-40
@@ -371,18 +381,17 @@ def test_packed_dtypes_handle_zeros_subnormals_and_the_largest_values(dtype: Wir
     assert large[1] == -large[0]
 
 
-@pytest.mark.parametrize("dtype", [WireDtype.INT4, WireDtype.INT2])
-def test_packed_dtypes_reject_a_negative_scale(dtype: WireDtype) -> None:
+def test_int4_rejects_a_negative_scale() -> None:
     for scale in (0x8000, 0xBF80):
         with pytest.raises(MalformedMessageError, match="negative"):
-            decode(struct.pack("<HB", scale, 0), dtype, 1)
+            decode(struct.pack("<HB", scale, 0), WireDtype.INT4, 1)
 
 
-@pytest.mark.parametrize("dtype", [WireDtype.INT4, WireDtype.INT2])
+@pytest.mark.parametrize("dtype", PACKED)
 @pytest.mark.parametrize("size", [65535, 65536, 65537, 131072 + 777])
 def test_packed_dtypes_encode_large_arrays_like_single_blocks(dtype: WireDtype, size: int) -> None:
     values = np.random.default_rng(size).standard_normal(size).astype(np.float32)
-    blocks = [round_trip(values[start : start + 128], dtype) for start in range(0, size, 128)]
+    blocks = [round_trip(values[start : start + 256], dtype) for start in range(0, size, 256)]
     assert np.array_equal(np.concatenate(blocks), round_trip(values, dtype))
 
 

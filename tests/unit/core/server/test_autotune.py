@@ -115,10 +115,10 @@ def test_fast_link_gets_float32_and_a_sweep_time_near_the_step_time() -> None:
     assert link.sweep_s >= link.length * MIN_ROUND_INTERVAL_S / 1.6
 
 
-def test_slow_link_gets_int2_and_many_small_rounds() -> None:
+def test_slow_link_gets_int1_and_many_small_rounds() -> None:
     link = Link(dimension=100_000_000, rate=2.5e6)  # 20 s in int4, 100 steps
     link.run(300)
-    assert link.tuner.wire_dtype is WireDtype.INT2
+    assert link.tuner.wire_dtype is WireDtype.INT1
     assert 16 <= link.length <= 64
     assert link.sweep_s < 1.25 * 10
 

@@ -1,0 +1,253 @@
+"""Compiled loops for whole groups of int4, int2 and int1, with the same results as the NumPy code in `packed.py`.
+
+Importing this module compiles them or loads them from Numba's cache, so only `packed.load_kernels` imports it. The
+loops release the GIL and check no bounds. They have constant lengths and cast every intermediate integer, because LLVM
+vectorizes them only then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numba
+import numpy as np
+from numba import types
+
+from loscar_core.compression.packed_format import (
+    GROUP_SIZE,
+    HADAMARD_NORM,
+    INT4_GROUP_SIZE,
+    MAX_GAIN,
+    MAX_SCALE,
+    MIN_KEPT,
+    MIN_KEPT_FRACTION,
+    MIN_PEAK,
+    PEAK_INTEGER,
+    ROTATED,
+    SIGNS,
+)
+
+_INFINITY_BITS = 0x7F800000
+_HALF = GROUP_SIZE // 2
+
+
+def _input(dtype: Any, ndim: int) -> Any:
+    """Return the Numba type of a contiguous array that may be read-only and unaligned."""
+    return types.Array(dtype, ndim, "C", readonly=True, aligned=False)
+
+
+def _output(dtype: Any, ndim: int) -> Any:
+    """Return the Numba type of a contiguous, writable array that may be unaligned."""
+    return types.Array(dtype, ndim, "C", aligned=False)
+
+
+def _kernel(*argument_types: Any) -> Callable[[Callable[..., Any]], Any]:
+    """Return a decorator that compiles a function at once, and caches it if some directory is writable."""
+
+    def compile_(function: Callable[..., Any]) -> Any:
+        try:
+            return numba.njit([argument_types], nogil=True, error_model="numpy", cache=True)(function)
+        except (RuntimeError, OSError):
+            return numba.njit([argument_types], nogil=True, error_model="numpy")(function)
+
+    return compile_
+
+
+_inline: Any = numba.njit(error_model="numpy", forceinline=True, no_cpython_wrapper=True, no_cfunc_wrapper=True)
+
+
+@_inline
+def _butterflies(source: Any, target: Any) -> None:
+    for i in range(_HALF):
+        first, second = source[i], source[i + _HALF]
+        target[2 * i] = first + second
+        target[2 * i + 1] = first - second
+
+
+@_inline
+def _hadamard(integers: Any, scratch: Any) -> None:
+    """Multiply 256 int16 values by Sylvester's Hadamard matrix in place, in eight stages of equal shape."""
+    for _ in range(4):
+        _butterflies(integers, scratch)
+        _butterflies(scratch, integers)
+
+
+@_inline
+def _choose_codes(integers: Any, bits: int, codes: Any) -> tuple[float, float]:
+    """Store the codes for 256 int16 values, and return the sums of level * integer and of level²."""
+    total = np.int32(0)
+    for i in range(GROUP_SIZE):
+        total = np.int32(total + np.int16(abs(integers[i])))
+        codes[i] = integers[i] < 0
+    if bits == 1:
+        return float(total), float(GROUP_SIZE)
+    threshold = np.int16(min(5 * total // (4 * GROUP_SIZE), 0x7FFF))
+    large_total = np.int32(0)
+    large_count = np.int16(0)
+    for i in range(GROUP_SIZE):
+        magnitude = np.int16(abs(integers[i]))
+        is_large = magnitude > threshold
+        large_total = np.int32(large_total + (magnitude if is_large else np.int16(0)))
+        large_count = np.int16(large_count + is_large)
+        codes[i] |= 2 * is_large
+    return float(total + 2 * large_total), float(GROUP_SIZE + 8 * large_count)
+
+
+@_inline
+def _peak_bits(patterns: Any, group: int, size: int) -> Any:
+    """Return the bit pattern of the largest magnitude in a row of float32 bit patterns."""
+    peak = np.int32(0)
+    for i in range(size):
+        peak = max(peak, np.int32(patterns[group, i] & 0x7FFFFFFF))
+    return peak
+
+
+@_kernel(
+    _input(types.float32, 2), _input(types.int32, 2), types.int64, _output(types.uint16, 1), _output(types.uint8, 2)
+)
+def _encode_rotating(values: Any, patterns: Any, bits: int, headers: Any, packed: Any) -> bool:
+    integers = np.empty(GROUP_SIZE, np.int16)
+    scratch = np.empty(GROUP_SIZE, np.int16)
+    codes = np.empty(GROUP_SIZE, np.uint8)
+    rotated_codes = np.empty(GROUP_SIZE, np.uint8)
+    words = codes.view(np.uint32)
+    for group in range(len(values)):
+        peak_bits = _peak_bits(patterns, group, GROUP_SIZE)
+        if peak_bits >= _INFINITY_BITS:
+            return False
+        peak = np.int32(peak_bits).view(np.float32)
+        inverse_step = np.float32(0) if peak < MIN_PEAK else np.float32(PEAK_INTEGER) / peak
+        squares = np.int32(0)
+        for i in range(GROUP_SIZE):
+            integer = np.int32(np.rint(values[group, i] * inverse_step))
+            integers[i] = integer
+            squares = np.int32(squares + integer * integer)
+        product, energy = _choose_codes(integers, bits, codes)
+        kept = product * product / energy
+        flag = 0
+
+        if kept < MIN_KEPT_FRACTION[bits] * squares:
+            for i in range(GROUP_SIZE):
+                integers[i] *= SIGNS[i]
+            _hadamard(integers, scratch)
+            new_product, new_energy = _choose_codes(integers, bits, rotated_codes)
+            new_product /= HADAMARD_NORM
+            new_kept = new_product * new_product / new_energy
+            if new_kept > kept:
+                product, energy, kept, flag = new_product, new_energy, new_kept, ROTATED
+                for i in range(GROUP_SIZE):
+                    codes[i] = rotated_codes[i]
+
+        gain = min(squares / max(kept, MIN_KEPT), MAX_GAIN[bits])
+        scale = np.float32(min(product / energy * gain * peak / PEAK_INTEGER, MAX_SCALE))
+        headers[group] = (np.float32(scale).view(np.int32) + 0x8000) >> 16 | flag
+        # Each multiplication moves the four codes of a word to its highest byte.
+        if bits == 1:
+            for i in range(GROUP_SIZE // 8):
+                packed[group, i] = np.uint32((words[2 * i] | words[2 * i + 1] << 4) * 0x01020408) >> 24
+        else:
+            for i in range(GROUP_SIZE // 4):
+                packed[group, i] = np.uint32(words[i] * 0x01041040) >> 24
+    return True
+
+
+@_kernel(_input(types.float32, 2), _input(types.int32, 2), _output(types.uint16, 1), _output(types.uint8, 2))
+def _encode_int4(values: Any, patterns: Any, headers: Any, packed: Any) -> bool:
+    codes = np.empty(INT4_GROUP_SIZE, np.uint8)
+    pairs = codes.view(np.uint16)
+    for group in range(len(values)):
+        peak_bits = _peak_bits(patterns, group, INT4_GROUP_SIZE)
+        if peak_bits >= _INFINITY_BITS:
+            return False
+        peak = max(np.int32(peak_bits).view(np.float32), MIN_PEAK)
+        headers[group] = np.float32(peak / np.float32(7)).view(np.int32) >> 16
+        inverse_step = np.float32(7) / peak
+        for i in range(INT4_GROUP_SIZE):
+            codes[i] = np.int32(values[group, i] * inverse_step + np.float32(8.5))
+        for i in range(INT4_GROUP_SIZE // 2):
+            packed[group, i] = pairs[i] | pairs[i] >> 4
+    return True
+
+
+@_inline
+def _store(levels: Any, size: int, scale: Any, out: Any, group: int, adds: bool, factor: Any) -> None:
+    """Store `size` levels times `scale` in a row of `out`, or add `factor` times these products to it."""
+    if adds:
+        for i in range(size):
+            out[group, i] += np.float32(levels[i]) * scale * factor
+    else:
+        for i in range(size):
+            out[group, i] = np.float32(levels[i]) * scale
+
+
+_DECODER_ARGUMENTS = (
+    _input(types.uint16, 1),
+    _input(types.uint8, 2),
+    _output(types.float32, 2),
+    types.bool,
+    types.float32,
+)
+
+
+@_kernel(*_DECODER_ARGUMENTS, _input(types.uint64, 2))
+def _decode_rotating(headers: Any, packed: Any, out: Any, adds: bool, factor: Any, levels_by_byte: Any) -> None:
+    """Decode groups of 256 values. `levels_by_byte` holds four int16 levels in each word."""
+    levels = np.empty(GROUP_SIZE, np.int16)
+    scratch = np.empty(GROUP_SIZE, np.int16)
+    rotated = np.empty(GROUP_SIZE, np.float32)
+    words = levels.view(np.uint64)
+    for group in range(len(out)):
+        if packed.shape[1] == GROUP_SIZE // 8:
+            for i in range(GROUP_SIZE // 8):
+                byte = packed[group, i]
+                words[2 * i], words[2 * i + 1] = levels_by_byte[byte, 0], levels_by_byte[byte, 1]
+        else:
+            for i in range(GROUP_SIZE // 4):
+                words[i] = levels_by_byte[packed[group, i], 0]
+        scale = np.int32((headers[group] & ROTATED - 1) << 16).view(np.float32)
+        if headers[group] & ROTATED:
+            _hadamard(levels, scratch)
+            for i in range(GROUP_SIZE):
+                rotated[i] = np.float32(np.int16(levels[i] * SIGNS[i])) * np.float32(1 / HADAMARD_NORM)
+            _store(rotated, GROUP_SIZE, scale, out, group, adds, factor)
+        else:
+            _store(levels, GROUP_SIZE, scale, out, group, adds, factor)
+
+
+@_kernel(*_DECODER_ARGUMENTS)
+def _decode_int4(headers: Any, packed: Any, out: Any, adds: bool, factor: Any) -> None:
+    levels = np.empty(INT4_GROUP_SIZE, np.int8)
+    pairs = levels.view(np.uint16)
+    for group in range(len(out)):
+        for i in range(INT4_GROUP_SIZE // 2):
+            pairs[i] = (packed[group, i] | packed[group, i] << 4) & 0x0F0F
+        for i in range(INT4_GROUP_SIZE):
+            levels[i] = levels[i] - 8 if levels[i] else 0
+        _store(levels, INT4_GROUP_SIZE, np.int32(headers[group] << 16).view(np.float32), out, group, adds, factor)
+
+
+@_kernel(_input(types.uint8, 2), _input(types.uint8, 1), _output(types.float64, 1))
+def sum_lookups(rows: Any, table: Any, out: Any) -> None:
+    """Store the sum of `table[byte]` over each row of bytes in `out`."""
+    for row in range(len(rows)):
+        total = 0
+        for i in range(rows.shape[1]):
+            total += table[rows[row, i]]
+        out[row] = total
+
+
+def encode(values: Any, bits: int, headers: Any, packed: Any) -> bool:
+    """Encode each row of `values` into an entry of `headers` and a row of `packed`. Return whether all are finite."""
+    if bits == 4:
+        return bool(_encode_int4(values, values.view(np.int32), headers, packed))
+    return bool(_encode_rotating(values, values.view(np.int32), bits, headers, packed))
+
+
+def decode(headers: Any, packed: Any, levels_by_byte: Any, out: Any, factor: np.float32 | None) -> None:
+    """Decode each row of `packed` into a row of `out`, or add `factor` times the values to it unless that is None."""
+    arguments = (headers, packed, out, factor is not None, np.float32(factor or 0))
+    if out.shape[1] == INT4_GROUP_SIZE:
+        _decode_int4(*arguments)
+    else:
+        _decode_rotating(*arguments, levels_by_byte.view(np.uint64))

@@ -1,0 +1,294 @@
+"""The codecs with several values per byte: int4, int2 and int1.
+
+A payload has one bfloat16 scale for each group of values, followed by all codes, the first in the lowest bits. A value
+decodes to level * scale, where the level is exact in float32, so the result is the same on every machine.
+
+Two or four levels cannot represent a group in which a few values dominate, as they do in the updates of SGD and of
+sparse embeddings. int2 and int1 therefore rotate such a group by a randomized Hadamard transform, after which its
+values are close to normally distributed (Suresh et al., arXiv 1611.00429; Vargaftik et al., arXiv 2105.08339).
+
+This module computes with NumPy. After `load_kernels`, it passes whole groups to compiled loops that give the same bits.
+"""
+
+from __future__ import annotations
+
+import functools
+from types import ModuleType
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from loscar_core.compression import packed_format as fmt
+from loscar_core.compression.codecs import OUTGOING_VALUES_LABEL, Floats, Payload, require_finite
+from loscar_core.errors import MalformedMessageError, NonFiniteError
+from loscar_core.units import ceil_div
+
+Bytes = NDArray[np.uint8]
+Headers = NDArray[np.uint16]
+"""The bfloat16 bit patterns of the groups' scales. In int2 and int1, the sign bit marks a rotated group."""
+
+_VALUES_PER_PASS: Final = 1 << 16
+"""Number of values that NumPy processes at a time, so that intermediate results stay in the CPU cache."""
+_HADAMARD_16: Final = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]], np.float32)] * 4)
+
+_kernels: ModuleType | None = None
+
+
+def load_kernels() -> None:
+    """Make int4, int2 and int1 several times faster in this process, without changing any result.
+
+    The call blocks for about a second, and for several seconds if Numba has not cached the machine code yet. Other
+    threads may encode and decode meanwhile. The codecs keep using NumPy if Numba cannot be imported.
+    """
+    global _kernels
+    try:
+        from loscar_core.compression import kernels
+    except ImportError:
+        return
+    _kernels = kernels
+
+
+class PackedCodec:
+    """Base class of the codecs with several codes per byte.
+
+    Args:
+        levels: The level of each code.
+        group_size: Number of values that share a scale.
+        max_level: Largest magnitude of a decoded value, in units of its scale.
+        max_header: Bit pattern of the largest scale that decoders accept.
+        scale_mask: The bits of a header that hold the scale.
+    """
+
+    def __init__(
+        self, levels: tuple[int, ...], *, group_size: int, max_level: int, max_header: int, scale_mask: int
+    ) -> None:
+        self.bits = len(levels).bit_length() - 1
+        self.itemsize = self.bits / 8
+        self.group_size = group_size
+        self._max_level = max_level
+        self._max_header = max_header
+        self._scale_mask = np.uint16(scale_mask)
+        self._codes_per_byte = 8 // self.bits
+        self._group_bytes = group_size // self._codes_per_byte
+        codes = np.arange(256)[:, np.newaxis] >> np.arange(0, 8, self.bits) & len(levels) - 1
+        self._levels_by_byte = np.array(levels, np.int16)[codes]
+        self._squares_by_byte = np.square(self._levels_by_byte).sum(axis=1).astype(np.uint8)
+        # Maps a byte to the levels of its codes. A void dtype is copied as raw bytes and needs no alignment.
+        self._table = self._levels_by_byte.astype(np.float32).view(f"V{4 * self._codes_per_byte}").ravel()
+        # Multiplying a word with one code per byte by this constant packs all the codes into its highest byte.
+        self._packing_multiplier = np.array(
+            sum(1 << (8 - self.bits) * (i + 1) for i in range(self._codes_per_byte)), f"<u{self._codes_per_byte}"
+        )
+
+    def size(self, count: int) -> int:
+        return 2 * ceil_div(count, self.group_size) + ceil_div(count, self._codes_per_byte)
+
+    def encode(self, values: Floats) -> bytes:
+        values = np.ascontiguousarray(values)
+        payload = np.empty(self.size(values.size), np.uint8)
+        headers, packed = self._split(payload, values.size)
+        done = 0
+        if _kernels is not None:
+            groups = values.size // self.group_size
+            done = groups * self.group_size
+            rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
+            if not _kernels.encode(values[:done].reshape(groups, self.group_size), self.bits, headers, rows):
+                require_finite(values, OUTGOING_VALUES_LABEL)
+        for start, stop in self._passes(done, values.size):
+            block = values[start:stop].reshape(-1, min(self.group_size, stop - start))
+            # Non-negative floats sort like their bit patterns, and the integer maximum is twice as fast.
+            peaks = np.maximum.reduce(np.abs(block).view(np.int32), axis=1).view(np.float32)
+            if not np.maximum.reduce(peaks) < np.inf:
+                require_finite(values, OUTGOING_VALUES_LABEL)
+            first = start // self.group_size
+            headers[first : first + len(block)], codes = self._quantize(block, peaks)
+            packed[self._byte_range(start, stop)] = self._pack(codes.reshape(-1))
+        return payload.tobytes()
+
+    def decode(self, payload: Payload, out: Floats) -> None:
+        self._decode(payload, out, None)
+
+    def decode_add(self, payload: Payload, out: Floats, factor: float) -> None:
+        """Add `factor` times the decoded values to `out`, which is not changed if the payload is invalid."""
+        self._decode(payload, out, np.float32(factor))
+
+    def magnitude_bound(self, payload: Payload, count: int) -> float:
+        """Validate a payload of `count` values, and return an upper bound of their magnitudes."""
+        headers, _ = self._split(np.frombuffer(payload, np.uint8), count)
+        return float(np.uint32(self._validate(headers) << 16).view(np.float32)) * self._max_level
+
+    def squared_norms(self, payload: Payload, count: int) -> NDArray[np.float64]:
+        """Validate a payload of `count` values, and return each group's sum of squares without decoding the values."""
+        headers, packed = self._split(np.frombuffer(payload, np.uint8), count)
+        self._validate(headers)
+        groups = count // self.group_size
+        # A rotation preserves the norm, so the levels of the codes suffice.
+        sums = np.full(headers.size, self.group_size, np.float64)
+        if self.bits > 1:
+            rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
+            if _kernels is None:
+                sums[:groups] = self._squares_by_byte.take(rows).sum(axis=1)
+            else:
+                _kernels.sum_lookups(rows, self._squares_by_byte, sums)
+        if groups < headers.size:
+            rest = self._levels_by_byte[packed[groups * self._group_bytes :]].reshape(-1)[: count % self.group_size]
+            sums[-1] = np.square(rest).sum()
+        sums *= np.square(self._scales(headers), dtype=np.float64)
+        return sums
+
+    def _decode(self, payload: Payload, out: Floats, factor: np.float32 | None) -> None:
+        """Store the decoded values in `out` if `factor` is None, and otherwise add their multiple to it."""
+        headers, packed = self._split(np.frombuffer(payload, np.uint8), out.size)
+        self._validate(headers)
+        done = 0
+        if _kernels is not None:
+            groups = out.size // self.group_size
+            done = groups * self.group_size
+            rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
+            target = out[:done].reshape(groups, self.group_size)
+            _kernels.decode(headers, rows, self._levels_by_byte, target, factor)
+        for start, stop in self._passes(done, out.size):
+            levels = self._table.take(packed[self._byte_range(start, stop)]).view(np.float32)
+            block = levels[: stop - start].reshape(-1, min(self.group_size, stop - start))
+            block_headers = headers[start // self.group_size :][: len(block)]
+            if block.shape[1] == fmt.GROUP_SIZE and (rotated := np.flatnonzero(block_headers >= fmt.ROTATED)).size:
+                # Adding zero turns -0 into 0, which integer arithmetic would give.
+                block[rotated] = _hadamard(block[rotated]) * (fmt.SIGNS / np.float32(fmt.HADAMARD_NORM)) + np.float32(0)
+            target = out[start:stop].reshape(block.shape)
+            np.multiply(block, self._scales(block_headers)[:, np.newaxis], out=target if factor is None else block)
+            if factor is not None:
+                block *= factor
+                target += block
+
+    def _quantize(self, groups: Floats, peaks: Floats) -> tuple[NDArray[np.uint32], Bytes]:
+        """Return the header of each row of `groups` and the code of each value.
+
+        Args:
+            groups: Finite values of shape (number of groups, group size), or a single shorter group.
+            peaks: The largest magnitude in each row.
+        """
+        raise NotImplementedError
+
+    def _split(self, payload: Bytes, count: int) -> tuple[Headers, Bytes]:
+        """Return views of the headers and of the packed codes in a payload of `count` values."""
+        split = 2 * ceil_div(count, self.group_size)
+        return payload[:split].view("<u2"), payload[split:]
+
+    def _passes(self, start: int, count: int) -> list[tuple[int, int]]:
+        """Return the ranges in which NumPy processes the values from `start` on. A short last group has its own."""
+        whole = count - count % self.group_size
+        passes = [(first, min(first + _VALUES_PER_PASS, whole)) for first in range(start, whole, _VALUES_PER_PASS)]
+        return passes if whole == count else [*passes, (whole, count)]
+
+    def _byte_range(self, start: int, stop: int) -> slice:
+        return slice(start // self._codes_per_byte, ceil_div(stop, self._codes_per_byte))
+
+    def _pack(self, codes: Bytes) -> Bytes:
+        """Pack a 1-D array of codes into bytes. Unused bits hold the code of zero."""
+        if padding := -codes.size % self._codes_per_byte:
+            codes = np.append(codes, np.full(padding, 8 if self.bits == 4 else 0, np.uint8))
+        words = codes.view(self._packing_multiplier.dtype) * self._packing_multiplier
+        packed: Bytes = words.view(np.uint8)[self._codes_per_byte - 1 :: self._codes_per_byte]
+        return packed
+
+    def _scales(self, headers: Headers) -> Floats:
+        return np.left_shift(headers & self._scale_mask, 16, dtype=np.uint32).view(np.float32)
+
+    def _validate(self, headers: Headers) -> int:
+        """Raise if a header is invalid, and return the bit pattern of the largest scale."""
+        largest = int(np.maximum.reduce(headers & self._scale_mask, initial=0))
+        if largest > self._max_header:
+            scales = self._scales(headers)
+            if not np.isfinite(scales).all():
+                raise NonFiniteError("received values: a scale is not finite")
+            if np.signbit(scales).any():
+                raise MalformedMessageError("a scale is negative")
+            raise NonFiniteError("received values: a scale is so large that its values overflow")
+        return largest
+
+
+class Int4Codec(PackedCodec):
+    """Quantizes to integers in [-7, 7], stored plus 8, with the scale max|x| / 7. The unused code 0 decodes to 0."""
+
+    def __init__(self) -> None:
+        max_header = int((np.finfo(np.float32).max / np.float32(7)).view(np.uint32)) >> 16
+        levels = (0, *range(-7, 8))
+        super().__init__(levels, group_size=fmt.INT4_GROUP_SIZE, max_level=7, max_header=max_header, scale_mask=0xFFFF)
+
+    def _quantize(self, groups: Floats, peaks: Floats) -> tuple[NDArray[np.uint32], Bytes]:
+        np.maximum(peaks, fmt.MIN_PEAK, out=peaks)
+        scaled = groups * (np.float32(7) / peaks)[:, np.newaxis]
+        scaled += np.float32(8.5)  # Truncation then rounds to the codes 1 to 15.
+        return (peaks / np.float32(7)).view(np.uint32) >> 16, scaled.astype(np.uint8)
+
+
+class RotatingCodec(PackedCodec):
+    """Quantizes to the levels ±1 (int1), or ±1 and ±3 (int2), after a rotation if that gives a smaller error.
+
+    For any input, the quantization error is smaller than the input, so error feedback stays bounded. Values of equal
+    magnitude keep their size, and a group of zeros decodes to zeros. A zero among other values does not; error feedback
+    takes that error back in later rounds.
+
+    The encoder first rounds each group to integers of eight bits. All sums are then exact, in whichever order NumPy or
+    a compiled loop adds them.
+    """
+
+    def __init__(self, bits: int) -> None:
+        levels = (1, -1, 3, -3)[: 1 << bits]
+        super().__init__(
+            levels,
+            group_size=fmt.GROUP_SIZE,
+            max_level=max(levels) * fmt.HADAMARD_NORM,
+            max_header=int(np.float32(fmt.MAX_SCALE).view(np.uint32)) >> 16,
+            scale_mask=fmt.ROTATED - 1,
+        )
+
+    def _quantize(self, groups: Floats, peaks: Floats) -> tuple[NDArray[np.uint32], Bytes]:
+        inverse_steps = np.float32(fmt.PEAK_INTEGER) / np.where(peaks < fmt.MIN_PEAK, np.float32(np.inf), peaks)
+        integers = groups * inverse_steps[:, np.newaxis]
+        np.rint(integers, out=integers)
+        squares = np.einsum("ij,ij->i", integers, integers).astype(np.float64)
+        codes, products, energies = self._choose_codes(integers)
+        kept = products * products / energies
+        flags = np.zeros(len(groups), np.uint32)
+
+        poor = np.flatnonzero(kept < fmt.MIN_KEPT_FRACTION[self.bits] * squares)
+        if poor.size and groups.shape[1] == fmt.GROUP_SIZE:
+            new_codes, new_products, new_energies = self._choose_codes(_hadamard(integers[poor] * fmt.SIGNS))
+            new_products /= fmt.HADAMARD_NORM
+            new_kept = new_products * new_products / new_energies
+            is_better = new_kept > kept[poor]
+            rotated = poor[is_better]
+            codes[rotated] = new_codes[is_better]
+            products[rotated] = new_products[is_better]
+            energies[rotated] = new_energies[is_better]
+            kept[rotated] = new_kept[is_better]
+            flags[rotated] = fmt.ROTATED
+
+        gains = np.minimum(squares / np.maximum(kept, fmt.MIN_KEPT), fmt.MAX_GAIN[self.bits])
+        scales = np.minimum(products / energies * gains * peaks / fmt.PEAK_INTEGER, fmt.MAX_SCALE)
+        return (scales.astype(np.float32).view(np.uint32) + 0x8000) >> 16 | flags, codes
+
+    def _choose_codes(self, integers: Floats) -> tuple[Bytes, NDArray[np.float64], NDArray[np.float64]]:
+        """Return the codes for rows of integers, and for each row the sums of level * integer and of level²."""
+        width = integers.shape[1]
+        magnitudes = np.abs(integers)
+        codes = np.less(integers, 0).view(np.uint8)
+        products = np.einsum("ij->i", magnitudes).astype(np.float64)
+        energies = np.full(len(integers), width, np.float64)
+        if self.bits == 2:
+            # For normally distributed values, 5/4 of the mean magnitude is the best threshold between the levels.
+            thresholds = (5 * products // (4 * width)).astype(np.float32)
+            is_large = np.greater(magnitudes, thresholds[:, np.newaxis])
+            codes += is_large.view(np.uint8) * np.uint8(2)
+            large = is_large.astype(np.float32)
+            products += 2 * np.einsum("ij,ij->i", magnitudes, large)
+            energies += 8 * np.einsum("ij->i", large)
+        return codes, products, energies
+
+
+def _hadamard(rows: Floats) -> Floats:
+    """Multiply rows of 256 small integers by Sylvester's Hadamard matrix. The result is exact."""
+    product: Floats = _HADAMARD_16 @ rows.reshape(-1, 16, 16) @ _HADAMARD_16
+    return product.reshape(rows.shape)

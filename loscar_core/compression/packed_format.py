@@ -1,0 +1,50 @@
+"""The constants that the NumPy and the compiled implementation of int4, int2 and int1 share.
+
+Numba copies them into its cached machine code, and notices changes only in `kernels.py`. After changing a value, delete
+the `.nbi` files in `__pycache__`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+import numpy as np
+
+# The format, which proto/SPEC.md specifies.
+
+INT4_GROUP_SIZE: Final = 128
+"""Number of values that share a scale in int4."""
+GROUP_SIZE: Final = 256
+"""Number of values that share a scale in int2 and int1, and that are rotated together."""
+ROTATED: Final = 0x8000
+"""The bit of a group's header that marks a rotated group."""
+SIGNS: Final = 1 - 2 * np.unpackbits(
+    np.frombuffer(hashlib.sha256(b"loscar").digest(), np.uint8), bitorder="little"
+).astype(np.int16)
+"""The pseudorandom signs of the rotation, which keep regular patterns from turning into a few large values."""
+HADAMARD_NORM: Final = 16
+"""Norm of a row of the Hadamard matrix."""
+MAX_SCALE: Final = 2.0**122
+"""Largest scale in int2 and int1, which keeps the largest rotated value, 48 times the scale, finite."""
+
+# The choices of this encoder.
+
+MIN_PEAK: Final = np.float32(2.0**-120)
+"""Smallest max|x| of a group for which `PEAK_INTEGER` / max|x| is finite."""
+PEAK_INTEGER: Final = 127
+"""The integer to which max|x| is scaled in int2 and int1. The sum of a group then fits in 16 bits."""
+MIN_KEPT_FRACTION: Final = (0.0, 0.59, 0.86)
+"""Fraction of a group's sum of squares that the codes must keep, by bits per value, or else the rotation is tried.
+
+One bit keeps 0.64 of normally distributed values and two bits keep 0.88, so a rotation cannot gain much above these.
+"""
+MIN_KEPT: Final = 1e-9
+"""Lower limit of the kept sum of squares, which avoids a division by zero in a group of zeros."""
+MAX_GAIN: Final = (0.0, 1.6, 1.0)
+"""Largest ratio of the scale to the least-squares scale, by bits per value.
+
+The least-squares scale shrinks signs to 0.64 of the update, on the worker and again on the server, and the rest arrives
+sweeps later. int1 therefore enlarges the scale until the update keeps its length along its own direction. With any
+ratio below 2, the error remains smaller than the input.
+"""

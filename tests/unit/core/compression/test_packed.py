@@ -1,0 +1,181 @@
+"""Tests of int4, int2 and int1 on hard distributions, of the fused functions, and of the compiled kernels."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from loscar_core.compression import packed
+from loscar_core.compression.codecs import Floats
+from loscar_core.compression.dtypes import (
+    WireDtype,
+    decode,
+    decode_add,
+    encode,
+    encode_and_subtract,
+    payload_norms,
+    payload_size,
+    validate_payload,
+)
+from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteError
+
+PACKED = [WireDtype.INT4, WireDtype.INT2, WireDtype.INT1]
+MAX_ERROR = {WireDtype.INT4: 0.06, WireDtype.INT2: 0.13, WireDtype.INT1: 0.6}
+"""Squared error over squared norm. For normal values, two bits give 0.12, and signs that keep the length 0.57."""
+SIZE = 1 << 14
+
+
+def make_updates() -> dict[str, Floats]:
+    rng = np.random.default_rng(0)
+    normal = rng.standard_normal(SIZE)
+    updates = {
+        "normal": normal,
+        "heavy tails": normal * np.exp(1.5 * rng.standard_normal(SIZE)),
+        "sparse rows": normal * np.repeat(rng.random(SIZE // 64) < 0.05, 64),
+        "sparse values": normal * (rng.random(SIZE) < 0.01),
+        "every other value": np.arange(SIZE) % 2,
+        "constant rows": np.repeat(rng.random(SIZE // 16) < 0.25, 16),
+        "equal magnitudes": np.sign(normal),
+    }
+    return {name: values.astype(np.float32) for name, values in updates.items()}
+
+
+UPDATES = make_updates()
+
+
+def round_trip(values: Floats, dtype: WireDtype) -> Floats:
+    return decode(encode(values, dtype), dtype, values.size)
+
+
+def relative_error(values: Floats, dtype: WireDtype) -> float:
+    exact = values.astype(np.float64)
+    return float(np.square(exact - round_trip(values, dtype)).sum() / np.square(exact).sum())
+
+
+@pytest.mark.parametrize("dtype", PACKED)
+@pytest.mark.parametrize("name", UPDATES)
+def test_error_is_small_for_every_distribution_and_scale(dtype: WireDtype, name: str) -> None:
+    errors = [relative_error(UPDATES[name] * np.float32(scale), dtype) for scale in (1e-25, 1e-6, 1, 1e25)]
+    assert max(errors) < MAX_ERROR[dtype]
+    assert max(errors) - min(errors) < 0.01
+
+
+@pytest.mark.parametrize("dtype", PACKED)
+@pytest.mark.parametrize("size", [1, 255, 256, 257, 1000])
+def test_nearly_equal_magnitudes_keep_their_size(dtype: WireDtype, size: int) -> None:
+    values = (UPDATES["equal magnitudes"][:size] * (1e-3 + 1e-7 * UPDATES["normal"][-size:])).astype(np.float32)
+    assert np.allclose(round_trip(values, dtype), values, rtol=0.01, atol=0)
+
+
+@pytest.mark.parametrize("name", UPDATES)
+def test_int1_keeps_the_length_of_an_update_along_its_direction(name: str) -> None:
+    values = UPDATES[name]
+    assert (round_trip(values, WireDtype.INT1) * values).sum() / np.square(values).sum() == pytest.approx(1, abs=0.05)
+
+
+@pytest.mark.parametrize("dtype", PACKED)
+def test_error_feedback_takes_back_what_untouched_rows_received(dtype: WireDtype) -> None:
+    """Groups of zeros receive nothing, and zeros that share a group with a touched row return to zero."""
+    update = UPDATES["sparse rows"]
+    is_untouched = ~update.reshape(-1, 256).any(axis=1)
+    residual, received = update.copy(), np.zeros(SIZE, np.float32)
+    for _ in range(40):
+        decode_add(encode_and_subtract(residual, dtype), dtype, received)
+        assert not received.reshape(-1, 256)[is_untouched].any()
+    assert np.abs(received - update).max() < 1e-3
+
+
+@pytest.mark.parametrize("dtype", PACKED)
+@pytest.mark.parametrize("name", UPDATES)
+def test_residual_of_a_repeated_update_stays_bounded(dtype: WireDtype, name: str) -> None:
+    update = UPDATES[name][:2048]
+    residual = np.zeros_like(update)
+    for _ in range(60):
+        residual += update
+        encode_and_subtract(residual, dtype)
+    assert np.square(residual).sum() <= 3 * np.square(update).sum()
+
+
+@pytest.mark.parametrize("dtype", list(WireDtype))
+@pytest.mark.parametrize("size", [0, 1, 255, 512, 1301])
+def test_fused_functions_agree_with_decode(dtype: WireDtype, size: int) -> None:
+    values = UPDATES["heavy tails"][:size]
+    payload, decoded = encode(values, dtype), round_trip(values, dtype)
+    errors = values.copy()
+    assert encode_and_subtract(errors, dtype) == payload
+    assert errors.tobytes() == (values - decoded).tobytes()
+    total = values.copy()
+    decode_add(payload, dtype, total, 0.3)
+    assert total.tobytes() == (values + np.float32(0.3) * decoded).tobytes()
+    norms = [np.linalg.norm(decoded[start : start + 512]) for start in range(0, size, 512)]
+    assert payload_norms(payload, dtype, size).tolist() == pytest.approx(norms, rel=1e-5)
+
+
+@pytest.mark.parametrize("dtype", list(WireDtype))
+def test_magnitude_limit_is_exact(dtype: WireDtype) -> None:
+    payload = encode(UPDATES["heavy tails"], dtype)
+    largest = float(np.abs(decode(payload, dtype, SIZE)).max())
+    for check in (decode, validate_payload):
+        check(payload, dtype, SIZE, largest)
+        with pytest.raises(DivergedError):
+            check(payload, dtype, SIZE, 0.99 * largest)
+
+
+@pytest.mark.parametrize("dtype", PACKED)
+def test_invalid_payload_is_rejected_before_anything_is_added(dtype: WireDtype) -> None:
+    valid = encode(UPDATES["normal"][:1024], dtype)
+    out = np.zeros(1024, np.float32)
+    for payload, error in ((valid[:6] + b"\xc0\x7f" + valid[8:], NonFiniteError), (valid[1:], MalformedMessageError)):
+        with pytest.raises(error):
+            decode_add(payload, dtype, out)
+        for check in (validate_payload, payload_norms):
+            with pytest.raises(error):
+                check(payload, dtype, 1024)
+    assert not out.any()
+
+
+@pytest.mark.parametrize("dtype", [WireDtype.INT2, WireDtype.INT1])
+def test_largest_rotated_value_is_finite(dtype: WireDtype) -> None:
+    payload = b"\x80\xfc" + b"\xff" * (payload_size(dtype, 256) - 2)
+    assert np.isfinite(decode(payload, dtype, 256)).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", PACKED)
+def test_kernels_give_the_same_bits_as_numpy(dtype: WireDtype, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = np.random.default_rng(1)
+    patterns = rng.integers(0, 1 << 32, SIZE, np.uint32).view(np.float32)
+    inputs = [np.zeros(SIZE, np.float32), patterns[np.isfinite(patterns)], np.full(SIZE, 3.4e38, np.float32)]
+    inputs += [values * np.float32(scale) for values in UPDATES.values() for scale in (1e-42, 1e-36, 1e-3, 1e30)]
+    inputs += [UPDATES["heavy tails"][1:size] for size in (1, 2, 256, 257, 258, 1000)]
+    # Other encoders may send any codes, with any valid headers.
+    foreign = rng.integers(0, 256, payload_size(dtype, 1000), np.uint8)
+    foreign[1:16:2] &= 0x3F if dtype is WireDtype.INT4 else 0xBF
+
+    def results() -> list[bytes]:
+        outputs = []
+        for payload, size in [(foreign.tobytes(), 1000), *((encode(values, dtype), values.size) for values in inputs)]:
+            unaligned = memoryview(b"x" + payload)[1:]
+            total = UPDATES["normal"][:size].copy()
+            decode_add(unaligned, dtype, total, -0.3)
+            arrays = (decode(unaligned, dtype, size), total, payload_norms(unaligned, dtype, size))
+            outputs += [payload, *(array.tobytes() for array in arrays)]
+        return outputs
+
+    monkeypatch.setattr(packed, "_kernels", None)
+    expected = results()
+    packed.load_kernels()
+    assert packed._kernels is not None
+    assert results() == expected
+    for bad in (np.nan, -np.inf):
+        with pytest.raises(NonFiniteError, match="at 300"):
+            encode(np.insert(UPDATES["normal"], 300, bad), dtype)
+
+
+@pytest.mark.slow
+def test_server_and_worker_do_not_import_numba_before_they_need_it() -> None:
+    script = "import sys, loscar.session, loscar_core.server.state_machine; sys.exit('numba' in sys.modules)"
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
