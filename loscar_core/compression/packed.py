@@ -58,6 +58,9 @@ class PackedCodec:
         max_level: Largest magnitude of a decoded value, in units of its scale.
         max_header: Bit pattern of the largest scale that decoders accept.
         scale_mask: The bits of a header that hold the scale.
+
+    Attributes:
+        levels_by_byte: The levels of the codes in each byte, int16 of shape (256, codes per byte).
     """
 
     def __init__(
@@ -72,10 +75,10 @@ class PackedCodec:
         self._codes_per_byte = 8 // self.bits
         self._group_bytes = group_size // self._codes_per_byte
         codes = np.arange(256)[:, np.newaxis] >> np.arange(0, 8, self.bits) & len(levels) - 1
-        self._levels_by_byte = np.array(levels, np.int16)[codes]
-        self._squares_by_byte = np.square(self._levels_by_byte).sum(axis=1).astype(np.uint8)
+        self.levels_by_byte = np.array(levels, np.int16)[codes]
+        self._squares_by_byte = np.square(self.levels_by_byte).sum(axis=1).astype(np.uint8)
         # Maps a byte to the levels of its codes. A void dtype is copied as raw bytes and needs no alignment.
-        self._table = self._levels_by_byte.astype(np.float32).view(f"V{4 * self._codes_per_byte}").ravel()
+        self._table = self.levels_by_byte.astype(np.float32).view(f"V{4 * self._codes_per_byte}").ravel()
         # Multiplying a word with one code per byte by this constant packs all the codes into its highest byte.
         self._packing_multiplier = np.array(
             sum(1 << (8 - self.bits) * (i + 1) for i in range(self._codes_per_byte)), f"<u{self._codes_per_byte}"
@@ -132,7 +135,7 @@ class PackedCodec:
             else:
                 _kernels.sum_lookups(rows, self._squares_by_byte, sums)
         if groups < headers.size:
-            rest = self._levels_by_byte[packed[groups * self._group_bytes :]].reshape(-1)[: count % self.group_size]
+            rest = self.levels_by_byte[packed[groups * self._group_bytes :]].reshape(-1)[: count % self.group_size]
             sums[-1] = np.square(rest).sum()
         sums *= np.square(self._scales(headers), dtype=np.float64)
         return sums
@@ -147,7 +150,7 @@ class PackedCodec:
             done = groups * self.group_size
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
             target = out[:done].reshape(groups, self.group_size)
-            _kernels.decode(headers, rows, self._levels_by_byte, target, factor)
+            _kernels.decode(headers, rows, self.levels_by_byte, target, factor)
         for start, stop in self._passes(done, out.size):
             levels = self._table.take(packed[self._byte_range(start, stop)]).view(np.float32)
             block = levels[: stop - start].reshape(-1, min(self.group_size, stop - start))

@@ -32,6 +32,8 @@ class MemoryPolicy:
         keeps_unconfirmed_sum: Whether a worker keeps the sum of its contributions to an unconfirmed term, so that it
             can send them again if that term is abandoned.
         residual_on_disk: Whether the server keeps its error-feedback residual in a memory-mapped file.
+        merges_from_payloads: Whether a worker adds quantized values to its model and to its replica straight from the
+            messages, without decoded copies.
         prefers_small_rounds: Whether the auto-tuner makes rounds smaller than speed alone would require.
         stages_in_bfloat16: Whether a worker holds staged deltas and pending merges in bfloat16. The rounding error
             remains in the worker's unsent changes.
@@ -50,6 +52,7 @@ class MemoryPolicy:
     limits_prefetch: bool
     keeps_unconfirmed_sum: bool
     residual_on_disk: bool
+    merges_from_payloads: bool
     prefers_small_rounds: bool
     stages_in_bfloat16: bool
     keeps_contributions_encoded: bool
@@ -74,6 +77,7 @@ class MemoryPolicy:
             limits_prefetch=large,
             keeps_unconfirmed_sum=not large,
             residual_on_disk=large,
+            merges_from_payloads=large,
             prefers_small_rounds=very_large,
             stages_in_bfloat16=very_large,
             keeps_contributions_encoded=very_large,

@@ -57,7 +57,7 @@ class TransferSizes:
         min_snapshot_chunk_size: Lower limit of the snapshot chunk size for members on slow links.
         max_snapshot_growth: Maximum factor by which the snapshot data queued at a time grows on a fast link.
         checkpoint_block_size: Number of values that the server copies for a checkpoint before it handles other events.
-        merge_block_size: Number of coordinates that a worker merges at a time on the CPU, chosen to fit in the cache.
+        merge_block_size: Number of coordinates that a worker merges at a time on the CPU, at least one bucket.
         gather_block_size: Number of coordinates that a worker copies at a time, about a millisecond of work.
         memory: Thresholds from which `MemoryPolicy.for_model` derives the policy.
     """
@@ -74,7 +74,7 @@ class TransferSizes:
     min_snapshot_chunk_size: int = 1 << 12
     max_snapshot_growth: int = 16
     checkpoint_block_size: int = 1 << 20
-    merge_block_size: int = 1 << 15
+    merge_block_size: int = 1 << 18
     gather_block_size: int = 1 << 18
     memory: MemoryLimits = MemoryLimits()
 

@@ -138,19 +138,31 @@ class Anchor(GlobalModelReplica):
 
         Returns:
             The values at the round's K coordinates before and after the round, float32. None if the digest differs from
-            the server's; the values then stay unchanged and the status becomes RESYNCING.
+            the server's; the values then stay unchanged and the status becomes RESYNCING. If the round has an
+            `encoded_delta`, the values after it are a view of `vector`.
 
         Raises:
             ReplicaDivergedError: If the digest differs again in the first round after a resync.
         """
         plan = open_round.plan
         indexer = open_round.indexer
-        after = open_round.delta
-        before = self.gather(plan, indexer, 0, after.size)
-        np.add(before, after, out=after)
+        encoded = open_round.encoded_delta
+        if encoded is None:
+            after = open_round.delta
+            before = self.gather(plan, indexer, 0, after.size)
+            np.add(before, after, out=after)
+        else:
+            after = self.vector[indexer]
+            before = array_pool.allocate(after.size)
+            for bucket in open_round.parameter_buckets:  # The second pass finds a bucket in the cache.
+                block = after[bucket.start : bucket.stop]
+                before[bucket.start : bucket.stop] = block
+                encoded.add_to(block, bucket.start)
         buffers = open_round.updated_buffers(self.buffers)
         digest = self.next_digest(plan, indexer, after, buffers)
         if digest != commit.digest:
+            if encoded is not None:
+                after[:] = before
             if self.status is AnchorStatus.UNVERIFIED:
                 raise ReplicaDivergedError(
                     f"the worker's replica diverged from the global model again in round {commit.round}: "
@@ -160,10 +172,8 @@ class Anchor(GlobalModelReplica):
             return None
         self.status = AnchorStatus.IN_SYNC
         self.previous_values = None  # Release the old array first, so that the pool can reuse it.
-        if isinstance(indexer, slice):  # `before` is a view of values that are about to be overwritten.
-            copy = array_pool.allocate(before.size)
-            copy[:] = before
-            before = copy
+        if isinstance(indexer, slice) and encoded is None:  # `before` is a view of values that will be overwritten.
+            before = array_pool.copy(before)
         self.previous_values = None if plan.selection is SelectionKind.ALL else (indexer, before, self.buffers)
         # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
         is_async = plan.kind.is_async

@@ -11,13 +11,13 @@ are not subtracted yet, and adds back the subtracted buckets that a recovery has
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from loscar_core.array_pool import ArrayPool
-from loscar_core.compression.dtypes import decode_into, value_count
+from loscar_core.compression.dtypes import value_count
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.inclusion_table import InclusionEntry
@@ -25,6 +25,7 @@ from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.term_history import TERM_CONFIRMATION_S, TermHistory
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
+from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
 
 
 @dataclass(slots=True)
@@ -73,10 +74,7 @@ class ContributionRecord:
         """The contribution's values as the server decodes them, K float32."""
         if self.cached_values is not None:
             return self.cached_values
-        sent = ArrayPool().allocate(indexer_size(self.indexer))
-        for positions, values in self.iter_decoded():
-            sent[positions] = values
-        return sent
+        return self.encoded_values().decode_into(ArrayPool().allocate(indexer_size(self.indexer)))
 
     def resend(self, term: int) -> tuple[Contribution, ...]:
         """Return the same messages for the server of `term`, and record that this server may have them."""
@@ -87,20 +85,16 @@ class ContributionRecord:
     def set_async_applied_round(self, round_: int) -> None:
         self.async_applied = round_
 
-    def iter_decoded(self) -> Iterator[tuple[slice, Floats]]:
-        """Decode the messages, and yield (slice of the round's values, float32 values) for each range of parameters."""
-        dtype = self.plan.wire_dtype
-        for bucket in self.buckets:
-            if bucket.is_buffer:
-                continue
-            values = np.zeros(bucket.size, np.float32)
-            for message in self.messages:
-                if message.bucket == bucket.index and message.values:
-                    remaining = values[message.offset :]
-                    decode_into(
-                        message.values, dtype, remaining[: value_count(dtype, len(message.values), remaining.size)]
-                    )
-            yield slice(bucket.start, bucket.stop), values
+    def encoded_values(self, mask: int = -1) -> EncodedVector:
+        """Return the sent values in their wire dtype, with 0 outside the buckets whose bit is set in `mask`."""
+        vector = EncodedVector(self.plan.wire_dtype)
+        for message in self.messages:
+            bucket = self.buckets[message.bucket]
+            if message.values and not bucket.is_buffer and mask >> bucket.index & 1:
+                start = bucket.start + message.offset
+                count = value_count(vector.dtype, len(message.values), bucket.stop - start)
+                vector.insert(EncodedChunk(start, start + count, message.values))
+        return vector
 
     def buckets_in_mask(self, mask: int) -> list[Bucket]:
         """Return the buckets (separately averaged ranges) of parameters whose bit is set in `mask`."""

@@ -9,7 +9,15 @@ from functools import cached_property, lru_cache
 import numpy as np
 
 from loscar_core.array_pool import ArrayPool
-from loscar_core.compression.dtypes import WireDtype, decode, decode_into, encode_view, require_finite, value_count
+from loscar_core.compression.dtypes import (
+    WireDtype,
+    decode,
+    decode_into,
+    encode_view,
+    require_finite,
+    validate_payload,
+    value_count,
+)
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within
@@ -22,6 +30,7 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indexer, as_indices, indexer_size
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import BFloat16Bits, RoundOpened
+from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
 
 NEGLIGIBLE_MAGNITUDE = 1e-12
 """Progress below this magnitude counts as sent, because a low-precision wire dtype never sends a change exactly."""
@@ -56,6 +65,8 @@ class WorkerRound:
         checksum: Checksum of the selection, with which the server verifies that it has derived the same one.
         buckets: The ranges of values that are averaged separately, parameters first and buffers last.
         parameter_buckets: The buckets that hold parameters.
+        encoded_delta: The aggregate as it has arrived, if it is added to the global model without a decoded copy. This
+            is so if a round of a large model has contiguous coordinates and at most 8 bits per value; otherwise None.
         included: For each bucket, a bitmap of the workers that its aggregate includes.
         filled: For each bucket, the number of aggregate values that have arrived. For the parameters of a top-k round,
             it stays 0 until the bucket is complete.
@@ -77,7 +88,11 @@ class WorkerRound:
         self.buckets = plan.buckets(seed, num_parameters, buffer_size, sizes)
         self.parameter_buckets = [bucket for bucket in self.buckets if not bucket.is_buffer]
         self._array_pool = array_pool or ArrayPool()
-        self._caches_values = not MemoryPolicy.for_model(num_parameters, sizes).keeps_contributions_encoded
+        policy = MemoryPolicy.for_model(num_parameters, sizes)
+        is_range = isinstance(self.candidate_indexer, slice) and not plan.is_top_k
+        stays_encoded = policy.merges_from_payloads and is_range and plan.wire_dtype.itemsize <= 1
+        self.encoded_delta = EncodedVector(plan.wire_dtype) if stays_encoded else None
+        self._caches_values = not (stays_encoded or policy.keeps_contributions_encoded)
         self._new_buffers: dict[int, Floats] = {}  # New values of the changed buffer buckets, by bucket index.
         self._skipped_starts: list[int] = []  # Start positions of the buckets that the server skipped.
         self.included = [b""] * len(self.buckets)
@@ -86,7 +101,8 @@ class WorkerRound:
     @cached_property
     def delta(self) -> Floats:
         """The round's averaged update at the coordinates `indexer`, float32; valid once `is_complete`."""
-        return self._array_pool.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
+        delta = self._array_pool.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
+        return delta if self.encoded_delta is None else self.encoded_delta.decode_into(delta)
 
     def request_model_snapshot(self, *, contributed: bool, pause_s: float) -> RoundOpened:
         """Return a request that the training thread copy its model for this round. Earlier requests become invalid.
@@ -215,7 +231,8 @@ class WorkerRound:
         bucket = self.buckets[message.bucket]
         if bucket.is_buffer or message.offset or self.filled[bucket.index]:
             return False
-        self.delta[bucket.start : bucket.stop] = 0
+        if self.encoded_delta is None:
+            self.delta[bucket.start : bucket.stop] = 0
         self.filled[bucket.index] = bucket.size
         return True
 
@@ -300,6 +317,9 @@ class WorkerRound:
         elif bucket.is_buffer:
             new_values = self._new_buffers.setdefault(bucket.index, np.empty(bucket.size, np.float32))
             new_values[filled : filled + count] = from_bytes(chunk.values)
+        elif self.encoded_delta is not None:
+            validate_payload(chunk.values, dtype, count)
+            self.encoded_delta.insert(EncodedChunk(bucket.start + filled, bucket.start + filled + count, chunk.values))
         else:
             start = bucket.start + filled
             target = self.delta[start : start + count]

@@ -16,7 +16,7 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
-from loscar_core.worker.contribution_log import ContributionRecord
+from loscar_core.worker.encoded_vector import EncodedVector
 
 BFloat16Bits = NDArray[np.uint16]
 """Values of dtype bfloat16, stored as the upper 16 bits of their float32 representation."""
@@ -78,15 +78,18 @@ class AggregateUpdate:
         indices: Coordinates of the round, as K ascending int64 indices or a slice; None for all coordinates.
         anchor: Global model at `indices` before the round, K float32, read-only. They are not rounded to the model's
             precision, so that the merge can round them block by block without a second copy.
-        new_anchor: Global model at `indices` after the round, K float32, rounded to the model's precision.
+        new_anchor: Global model at `indices` after the round, K float32, rounded to the model's precision. If
+            `encoded_delta` is set, this is a read-only view of the global model, which is valid until the next message.
         sent: This worker's contribution as far as the aggregate includes it, K float32, read-only; None if the
             aggregate includes none of it.
         buffers: New values of the model's buffers, float32; None if the round did not change them.
         contributed: Whether this worker contributed to the round, even if the aggregate does not include it.
         fully_included: Whether the aggregate includes all of this worker's contribution.
         covered_indexer: In a top-k round with `fully_included`, the coordinates whose local changes were sent.
-        record: Set if the contribution is fully included and its values were not cached. `sent` is then empty, and the
-            merge decodes the values from this record.
+        encoded_sent: The values of `sent` in their wire dtype, if the worker keeps no decoded copy. `sent` is then
+            empty.
+        encoded_delta: The aggregate in its wire dtype, if `new_anchor` is exactly `anchor` plus these values and a
+            merge may use them in place of both; otherwise None.
     """
 
     plan: RoundPlan
@@ -98,7 +101,8 @@ class AggregateUpdate:
     contributed: bool
     fully_included: bool
     covered_indexer: Indexer | None = None
-    record: ContributionRecord | None = None
+    encoded_sent: EncodedVector | None = None
+    encoded_delta: EncodedVector | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,11 @@ class LowPrecisionRounder:
                 start = self._ranges.pop()[0]
             self._ranges.append((start, end, dtype))
 
+    @property
+    def is_needed(self) -> bool:
+        """Whether the model has a bfloat16 or float16 tensor."""
+        return bool(self._ranges)
+
     def rounded(self, indexer: Indexer | None, values: Floats) -> Floats:
         """Return a rounded copy of `values`, or `values` itself if the model has no low-precision tensor.
 

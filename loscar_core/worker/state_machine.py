@@ -493,6 +493,8 @@ class WorkerStateMachine:
             effects.append(SendMessage(self._run.stop_request))
         if self.contribution_log.on_round_opened(plan):  # A recovery changed the plan; the progress is sent later.
             effects.append(ContributionsResolved(plan.round))
+        if plan.kind.ends_training:
+            self.array_pool.clear_bfloat16()  # Final rounds copy the model in float32.
         if plan.kind is not RoundKind.END:
             size = self.anchor.vector.size
             if plan.count > size:
@@ -640,15 +642,16 @@ class WorkerStateMachine:
         record = self.contribution_log.in_flight_record(plan.round)
         mask = anchor.mask_of_own_included_buckets(open_round.included)
         all_included = mask == (1 << len(open_round.buckets)) - 1
-        encoded_record = None
+        encoded_delta = open_round.encoded_delta
+        encoded_sent = None
         sent: Floats | None = None
         covered_indexer = None
         if record is not None:
-            if all_included and record.cached_values is None:  # Let the merge decode it bucket by bucket.
-                encoded_record = record
-                sent = np.empty(0, np.float32)
-            else:
+            if record.cached_values is not None and encoded_delta is None:
                 sent = open_round.included_values(record, mask)
+            elif record.buckets_in_mask(mask):
+                encoded_sent = record.encoded_values(mask)
+                sent = np.empty(0, np.float32)
             if all_included and plan.is_top_k:
                 covered_indexer = slice(0, anchor.vector.size) if record.sent_all_progress else record.indexer
 
@@ -661,18 +664,22 @@ class WorkerStateMachine:
 
         indices = None if plan.selection is SelectionKind.ALL else open_round.indexer
         before, after = change
+        if encoded_delta is not None and self.rounder.is_needed:
+            encoded_delta = None
+            after = self.array_pool.copy(after)
         self.rounder.round_in_place(indices, after)
         update = AggregateUpdate(
             plan=plan,
             indices=indices,
             anchor=read_only_view(before),
-            new_anchor=after,
+            new_anchor=after if encoded_delta is None else read_only_view(after),
             sent=None if sent is None else read_only_view(sent),
             buffers=None if anchor.buffers is old_buffers else anchor.buffers,
             contributed=record is not None,
             fully_included=all_included and record is not None,
             covered_indexer=covered_indexer,
-            record=encoded_record,
+            encoded_sent=encoded_sent,
+            encoded_delta=encoded_delta,
         )
         effects: list[WorkerEffect] = [update]
         if self.previous_process_may_be_running:

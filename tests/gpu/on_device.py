@@ -15,6 +15,7 @@ import numpy as np
 import pretend
 import pytest
 import torch
+from lone_worker import LoneWorker
 from processes import Process, Processes, status_of, wait_until
 from torch import Tensor, nn
 
@@ -23,8 +24,9 @@ from loscar._sync import thread_mailbox
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 
 SELECTION_KINDS = SelectionKind.SWEEP, SelectionKind.RANDOM
@@ -120,6 +122,38 @@ def test_pending_aggregates_take_no_device_memory() -> None:
         return [view.select_round(plan, plan.indexer(0, dimension), 0) for plan in plans]
 
     assert peak_memory(wait) == 0
+
+
+@pytest.mark.parametrize("dtype", [dtype for dtype in WireDtype if dtype.itemsize <= 1])
+def test_merge_uploads_only_packed_bits_and_gives_the_bits_of_the_cpu(
+    dtype: WireDtype, reports: list[pretend.Report]
+) -> None:
+    """The aggregate and the worker's own contribution go to the device, and the parameters come back in float32."""
+    device = torch.get_device_module(ACCELERATOR)
+    sizes = TransferSizes(memory=MemoryLimits(large_model_size=1000))
+    shapes = (1 << 20, 1001, 299_999)
+    on_cpu, on_device = (
+        LoneWorker(nn.ParameterList(torch.ones(size, device=where) for size in shapes), dtype, sizes)
+        for where in ("cpu", SECOND)
+    )
+    for worker in (on_cpu, on_device):
+        worker.train()
+        for _ in range(4):
+            worker.run_round()
+    assert on_device.copy_local_values().tobytes() == on_cpu.copy_local_values().tobytes()
+
+    on_device.train()
+    device.downloaded_bytes()
+    on_device.contribute()
+    count = sum(shapes) // 4
+    assert device.downloaded_bytes() == pytest.approx(4 * count, rel=0.001)
+    on_device.deliver()
+    device.uploaded_bytes()
+    reports.clear()
+    assert peak_memory(on_device.primary.merge_pending) < 4 * count
+    assert device.uploaded_bytes() == pytest.approx(2 * payload_size(dtype, count), rel=0.01)
+    assert device.downloaded_bytes() == 0
+    assert reports == []
 
 
 # --- Runs ---------------------------------------------------------------------------------------------------

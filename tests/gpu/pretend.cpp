@@ -10,6 +10,7 @@
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <torch/library.h>
 
+#include <atomic>
 #include <chrono>
 #include <cstring>
 #include <map>
@@ -59,6 +60,7 @@ std::list<PendingCopy> pending_copies;
 Clock host;
 double work_s;
 size_t allocated = 0, peak = 0;  // Bytes of device memory.
+std::atomic<size_t> uploaded = 0, downloaded = 0;  // Bytes that were copied from and to the host.
 void (*report)(const char* kind, const char* what);
 
 thread_local int current = 0;  // Index of the current device.
@@ -402,9 +404,11 @@ Tensor& copy_(Tensor& to, const Tensor& from, bool non_blocking) {
         launch("copy_", stream, {from.data_ptr()}, {to.data_ptr()});
         follow_up(other, stream);
     } else if (is_on_device(to)) {
+        uploaded += to.nbytes();
         launch("copy_", stream, {}, {to.data_ptr()});
         if (!non_blocking || !is_pinned(from.data_ptr())) wait(queue_of(stream), "for a copy to the device");
     } else {
+        downloaded += from.nbytes();
         Clock when = launch("copy_", stream, {from.data_ptr()}, {});
         if (non_blocking && is_pinned(to.data_ptr())) {
             Tensor values = to.clone().copy_(on_cpu(from));
@@ -454,3 +458,7 @@ extern "C" size_t peak_bytes() {
     std::lock_guard guard(lock);
     return std::exchange(peak, allocated);
 }
+
+// Return the number of bytes that were copied to the devices, or from them, since the last call.
+extern "C" size_t uploaded_bytes() { return uploaded.exchange(0); }
+extern "C" size_t downloaded_bytes() { return downloaded.exchange(0); }

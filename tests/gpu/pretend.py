@@ -81,6 +81,8 @@ def load() -> None:
         get_rng_state=lambda device=None: torch.get_rng_state(),
         set_rng_state=lambda state, device=None: None,
         max_memory_allocated=device.peak_bytes,
+        uploaded_bytes=device.uploaded_bytes,
+        downloaded_bytes=device.downloaded_bytes,
         get_amp_supported_dtype=lambda: [torch.bfloat16, torch.float16],
         is_bf16_supported=lambda: True,
     )

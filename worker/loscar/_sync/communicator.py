@@ -36,6 +36,7 @@ from loscar._torch.indexing import PreparedSelection
 from loscar_core.methods import MergeInput, Method, require_selection
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
+from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.messages import WorkerMessage
@@ -53,6 +54,7 @@ from loscar_core.worker.effects import (
     RunEnded,
     WorkerEffect,
 )
+from loscar_core.worker.encoded_vector import EncodedVector
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.system.plugins import load_method
 
@@ -353,9 +355,13 @@ class Communicator:
             selection = self._last_selection[1]
         else:
             selection = self._flat_model.select(aggregate.indices)
-        merge = self._compute_merge(aggregate)
         update = _without_arrays(aggregate)
         staged = None if self._prefetcher is None else self._prefetcher.used_snapshots.get(round_number)
+        if terms := self._encoded_merge_terms(aggregate):
+            # A payload is decoded as a whole, so the training thread must not pause within a bucket.
+            selection = selection.split_range(make_buckets(selection.size, sizes=self._engine.sizes)[0].size)
+            return PreparedUpdate(update, now, selection, encoded_terms=terms, staged_snapshot=staged)
+        merge = self._compute_merge(aggregate)
         if merge is None:
             return PreparedUpdate(update, now, EMPTY_SELECTION, staged_snapshot=staged)
         values = self._flat_model.group_indices_by_flat_tensor(selection, merge.values)
@@ -364,16 +370,29 @@ class Communicator:
             values = [empty_bfloat16(tensor.numel(), self._engine.array_pool).copy_(tensor) for tensor in values]
         return PreparedUpdate(update, now, selection, values, merge.keep, merge.distance, staged_snapshot=staged)
 
+    def _encoded_merge_terms(self, aggregate: AggregateUpdate) -> list[tuple[float, EncodedVector]]:
+        """Return the delay-corrected merge as signed payloads to add, or nothing if the round needs another merge.
+
+        The sent values come first. If they were all of the worker's progress, its model then equals the global model
+        before and after the second term, without a rounding error that would count as progress.
+        """
+        is_delay_corrected = self.method == LoscarSgd() and aggregate.plan.kind is not RoundKind.FINAL
+        if aggregate.encoded_delta is None or not is_delay_corrected:
+            return []
+        sent = [] if aggregate.encoded_sent is None else [(-1.0, aggregate.encoded_sent)]
+        return [*sent, (1.0, aggregate.encoded_delta)]
+
     def _compute_merge(self, aggregate: AggregateUpdate) -> Merge | None:
         """Ask the training method how a round's average changes the local model. None means no change."""
-        new_anchor = aggregate.new_anchor
+        pool = self._engine.array_pool
+        new_anchor = aggregate.new_anchor if aggregate.encoded_delta is None else pool.copy(aggregate.new_anchor)
         if aggregate.plan.kind is RoundKind.FINAL:
             return Merge(new_anchor, keep=0.0)
         run_status = self.primary.status
         progress = run_status.run_progress(run_status.elapsed_s, run_status.global_steps) or 0.0
         fraction = new_anchor.size / self._flat_model.total_parameters
         method = self.method
-        record = aggregate.record
+        encoded_sent = aggregate.encoded_sent
         everything = slice(0, new_anchor.size)
 
         def merge_chunk(chunk: slice, sent: Floats | None) -> Merge | None:
@@ -383,11 +402,14 @@ class Communicator:
                 MergeInput(anchor, new_anchor[chunk], sent, aggregate.fully_included, fraction, progress=progress)
             )
 
-        if record is None or not method.elementwise:
-            return merge_chunk(everything, aggregate.sent if record is None else read_only_view(record.sent))
+        if encoded_sent is None:
+            return merge_chunk(everything, aggregate.sent)
+        if not method.elementwise:
+            return merge_chunk(everything, read_only_view(encoded_sent.decode_into(pool.allocate(new_anchor.size))))
         merge = None
-        for chunk, sent_values in record.iter_decoded():
-            merge = merge_chunk(chunk, sent_values)
+        for bucket in make_buckets(new_anchor.size, sizes=self._engine.sizes):
+            chunk = slice(bucket.start, bucket.stop)
+            merge = merge_chunk(chunk, encoded_sent.decode_into(np.empty(bucket.size, np.float32), bucket.start))
             if merge is not None:
                 new_anchor[chunk] = merge.values
         return None if merge is None else replace(merge, values=new_anchor)
@@ -421,12 +443,12 @@ class PendingUpdateCompactor:
             if not _is_sweep_aggregate(old.update):
                 break  # This update may change the same coordinates, so the order matters.
             if old.selection.size and canonical_round_plan(old.update.plan, num_parameters) == sweep_plan:
-                self._updates[index] = replace(old, selection=EMPTY_SELECTION, values=())
+                self._updates[index] = replace(old, selection=EMPTY_SELECTION, values=(), encoded_terms=())
                 # A bfloat16 sum stops growing at 256 times its terms, and the worker would send the error as progress.
-                totals = [self._as_float32(values) for values in old.values]
-                for total, values in zip(totals, new.values, strict=True):
+                totals = self._as_float32(old)
+                for total, values in zip(totals, new.iter_values(), strict=True):
                     torch.add(values, total, alpha=new.keep, out=total)
-                return replace(new, values=totals, keep=old.keep * new.keep)
+                return replace(new, values=totals, encoded_terms=(), keep=old.keep * new.keep)
         return self._spill_if_full(new) if self._engine.memory_policy.spills_to_disk else new
 
     @property
@@ -437,11 +459,15 @@ class PendingUpdateCompactor:
         if sum(update.selection.size for update in (*self._updates, new)) <= self._max_values_in_memory:
             self._free_file_space = EMPTY_ARRAY
             return new
-        return replace(new, values=[self._copy_to_file(values, values.dtype) for values in new.values])
+        spilled = [self._copy_to_file(values, values.dtype) for values in new.iter_values()]
+        return replace(new, values=spilled, encoded_terms=())
 
-    def _as_float32(self, values: torch.Tensor) -> torch.Tensor:
-        """Return float32 values as they are, and copy bfloat16 values to a file as float32."""
-        return values if values.dtype is torch.float32 else self._copy_to_file(values, torch.float32)
+    def _as_float32(self, update: PreparedUpdate) -> list[torch.Tensor]:
+        """Return an update's values in float32. If that takes more memory than it may have, they are in a file."""
+        is_float32 = not update.encoded_terms and all(values.dtype is torch.float32 for values in update.values)
+        if is_float32 or not self._engine.memory_policy.spills_to_disk:
+            return [values.float() for values in update.iter_values()]
+        return [self._copy_to_file(values, torch.float32) for values in update.iter_values()]
 
     def _copy_to_file(self, values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         """Return a copy of a flat tensor that is backed by a memory-mapped file."""
@@ -478,7 +504,15 @@ def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
     if isinstance(update, CatchUpUpdate):
         return replace(update, indices=None, anchor=EMPTY_ARRAY, new_anchor=EMPTY_ARRAY)
     sent = None if update.sent is None else EMPTY_ARRAY
-    return replace(update, indices=None, anchor=EMPTY_ARRAY, new_anchor=EMPTY_ARRAY, sent=sent, record=None)
+    return replace(
+        update,
+        indices=None,
+        anchor=EMPTY_ARRAY,
+        new_anchor=EMPTY_ARRAY,
+        sent=sent,
+        encoded_sent=None,
+        encoded_delta=None,
+    )
 
 
 def _is_sweep_aggregate(update: ModelUpdate) -> TypeGuard[AggregateUpdate]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from loscar._torch.device_decoding import add_encoded
 from loscar._torch.host_copy import HostCopy, round_to_dtype
 from loscar._torch.indexing import PreparedSelection, copy_to_device
 from loscar_core.array_pool import ArrayPool
@@ -19,6 +20,7 @@ from loscar_core.errors import LoscarError, SessionFailedError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.effects import ModelUpdate, RoundOpened, RunEnded
+from loscar_core.worker.encoded_vector import EncodedVector
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,8 @@ class PreparedUpdate:
         old_anchor: For a catch-up on missed rounds, the previous values of the global model. `values` then holds the
             new values, and the model moves by the difference.
         dtypes: For a catch-up, the model's dtype for each tensor in `values`.
+        encoded_terms: Pairs of a sign (1 or -1) and a vector in its wire dtype. If there are any, the update adds these
+            terms to the model in order, and `values` is empty.
         staged_snapshot: The advance copy of the parameters that this worker sent for the round, if any.
     """
 
@@ -122,6 +126,7 @@ class PreparedUpdate:
     distance: float | None = None
     old_anchor: Sequence[Tensor] = ()
     dtypes: Sequence[torch.dtype] = ()
+    encoded_terms: Sequence[tuple[float, EncodedVector]] = ()
     staged_snapshot: StagedSnapshot | None = None
 
     def anchor_and_delta(self, indexer_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
@@ -136,7 +141,16 @@ class PreparedUpdate:
         return old, new - old
 
     def apply_to(self, local_values: Tensor, indexer_number: int, chunk: slice) -> Tensor:
-        """Return `local_values` with this update applied. They correspond to `self.values[indexer_number][chunk]`."""
+        """Return the float32 `local_values` with this update applied, possibly in place.
+
+        They are the slice `chunk` of the selection's group of indices number `indexer_number`.
+        """
+        if self.encoded_terms:
+            positions = self.selection.storage_indexers[indexer_number][2]
+            assert isinstance(positions, slice)
+            for sign, vector in self.encoded_terms:
+                add_encoded(local_values, vector, positions.start + chunk.start, sign)
+            return local_values
         if self.old_anchor:
             _, values = self.anchor_and_delta(indexer_number, chunk)
         else:
@@ -144,7 +158,17 @@ class PreparedUpdate:
         values = copy_to_device(values, local_values.device)
         if self.keep == 0:
             return values
-        return local_values + values if self.keep == 1 else local_values * self.keep + values
+        return (local_values if self.keep == 1 else local_values.mul_(self.keep)).add_(values)
+
+    def iter_values(self) -> Iterator[Tensor]:
+        """Yield the tensors of `values`, or compute them one by one from `encoded_terms`."""
+        if not self.encoded_terms:
+            yield from self.values
+            return
+        for number, (_, indexer, _) in enumerate(self.selection.storage_indexers):
+            assert isinstance(indexer, slice)
+            size = indexer.stop - indexer.start
+            yield self.apply_to(torch.zeros(size, dtype=torch.float32, device="cpu"), number, slice(0, size))
 
 
 class Mailbox:

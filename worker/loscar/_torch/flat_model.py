@@ -355,7 +355,7 @@ class FlatModel:
         Args:
             selection: The coordinates to update.
             update_fn: Takes a chunk's float32 values, the number of their group of indices in `selection`, and their
-                slice of that group. Returns the new values on any device.
+                slice of that group. Returns the new values on any device, and may compute them in place.
         """
         for _ in self.update_incrementally(selection, update_fn, lambda: False):
             pass
@@ -371,7 +371,7 @@ class FlatModel:
         Args:
             selection: The coordinates to update.
             update_fn: Takes a chunk's float32 values, the number of their group of indices in `selection`, and their
-                slice of that group. Returns the new values on any device.
+                slice of that group. Returns the new values on any device, and may compute them in place.
             should_pause: Returns whether to yield. It is called between two chunks. Resuming checks all parameters,
                 which costs more than a chunk if there are hundreds.
         """
@@ -387,8 +387,9 @@ class FlatModel:
                 index = index_for_chunk(indexer, chunk, storage.device)
                 with torch.no_grad():
                     before = read_at(storage, index).float()
-                    after = update_fn(before, indexer_id, chunk)
-                    for shadow in self.shadow_weights.for_storage(storage_index):
+                    shadows = list(self.shadow_weights.for_storage(storage_index))
+                    after = update_fn(before.clone() if shadows else before, indexer_id, chunk)
+                    for shadow in shadows:
                         write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
                     write_at(storage, index, after)
 

@@ -78,7 +78,7 @@ class HostCopy:
 
 def empty_bfloat16(size: int, pool: ArrayPool) -> Tensor:
     """Allocate an uninitialized bfloat16 vector from `pool`."""
-    return torch.from_numpy(pool.allocate((size + 1) // 2)).view(torch.bfloat16)[:size]
+    return torch.from_numpy(pool.allocate_bfloat16(size).view(np.int16)).view(torch.bfloat16)
 
 
 def round_to_dtype(values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -1,0 +1,136 @@
+"""Tests of rounds whose values reach the anchor and the model straight from their payloads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from lone_worker import SIZES, LoneWorker
+from torch import nn
+
+from loscar._torch.device_decoding import decode_on_device
+from loscar_core.compression import packed_format
+from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.errors import NonFiniteError
+from loscar_core.protocol.messages import AggregateChunk, Commit, ResyncRequest
+from loscar_core.protocol.transfer_sizes import MemoryLimits
+from loscar_core.worker.effects import SendMessage
+from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
+
+QUANTIZED = [dtype for dtype in WireDtype if dtype.itemsize <= 1]
+DECODING_SIZES = replace(SIZES, memory=MemoryLimits())
+"""Sizes under which a worker decodes each round into arrays."""
+
+
+def make_model(dtype: torch.dtype = torch.float32) -> nn.Module:
+    """Return a model whose flat tensor has padding in the middle of buckets."""
+    return nn.ParameterList(torch.linspace(-1, 1, size, dtype=dtype) for size in (5001, 3, 7000, 2222))
+
+
+@pytest.mark.parametrize("dtype", QUANTIZED)
+@pytest.mark.parametrize("count", [1, 255, 256, 1024, 1333])
+@pytest.mark.parametrize("scale", [0.0, 1e-36, 1.0, 1e28])
+def test_torch_decodes_the_same_bits_as_the_codec(dtype: WireDtype, count: int, scale: float) -> None:
+    values = np.random.default_rng(count).standard_normal(count)
+    values[256:] **= 5  # Heavy tails, which int2 and int1 rotate.
+    payload = encode(np.float32(scale) * values.astype(np.float32), dtype)
+    with torch.autocast("cpu"):
+        decoded = decode_on_device(payload, dtype, count, torch.device("cpu"))
+    assert decoded.numpy().tobytes() == decode(payload, dtype, count).tobytes()
+
+
+@pytest.mark.parametrize("dtype", [WireDtype.INT2, WireDtype.INT1])
+def test_torch_decodes_any_codes_of_rotated_groups_like_the_codec(dtype: WireDtype) -> None:
+    """The flag of the short last group has no effect."""
+    count, rng = 256 * 20 + 9, np.random.default_rng(0)
+    headers = rng.integers(0, 0x7000, 21).astype("<u2") | np.uint16(packed_format.ROTATED)
+    payload = headers.tobytes() + rng.bytes(dtype.codec.size(count) - headers.nbytes)
+    decoded = decode_on_device(payload, dtype, count, torch.device("cpu"))
+    assert decoded.numpy().tobytes() == decode(payload, dtype, count).tobytes()
+
+
+def test_any_range_of_an_encoded_vector_can_be_added() -> None:
+    vector, expected = EncodedVector(WireDtype.INT8), np.zeros(12, np.float32)
+    for start, stop in ((8, 11), (0, 3), (3, 6)):
+        payload = encode(np.arange(start + 1, stop + 1, dtype=np.float32), vector.dtype)
+        vector.insert(EncodedChunk(start, stop, payload))
+        expected[start:stop] = decode(payload, vector.dtype, stop - start)
+    for start in range(12):
+        for stop in range(start, 13):
+            out = np.ones(stop - start, np.float32)
+            vector.add_to(out, start, -1.0)
+            np.testing.assert_array_equal(out, 1 - expected[start:stop])
+
+
+@pytest.mark.parametrize(
+    ("dtype", "model_dtype", "method"),
+    [
+        *((dtype, torch.float32, "loscar") for dtype in QUANTIZED),
+        (WireDtype.INT8, torch.float64, "loscar"),
+        (WireDtype.INT8, torch.bfloat16, "loscar"),
+        (WireDtype.INT8, torch.float32, "dppf:alpha=0.5,lambda=0"),
+    ],
+)
+def test_merge_from_payloads_matches_the_merge_from_arrays(
+    dtype: WireDtype, model_dtype: torch.dtype, method: str
+) -> None:
+    results = []
+    for sizes in (SIZES, DECODING_SIZES):
+        worker = LoneWorker(make_model(model_dtype), dtype, sizes, method=method)
+        worker.train()
+        for _ in range(4):
+            worker.run_round()
+        assert worker.engine.anchor.vector.tobytes() == worker.server.aggregator.replica.vector.tobytes()
+        results.append(worker.copy_local_values())
+    np.testing.assert_allclose(*results, atol=1e-6, rtol=0)
+
+
+def test_pending_merge_holds_only_payloads() -> None:
+    worker = LoneWorker(make_model(), WireDtype.INT2)
+    worker.train()
+    worker.contribute()
+    worker.deliver()
+    (pending,) = worker.mailbox.updates
+    assert not pending.values
+    assert [sign for sign, _ in pending.encoded_terms] == [-1, 1]
+
+
+@pytest.mark.parametrize("very_large_size", [1, 1 << 26])
+def test_backlog_of_encoded_merges_is_combined_without_loss(very_large_size: int) -> None:
+    """The worker takes no step while the server's residual moves the global model for three sweeps."""
+    sizes = replace(SIZES, memory=replace(SIZES.memory, very_large_model_size=very_large_size))
+    worker = LoneWorker(make_model(), WireDtype.INT2, sizes, local_steps=None)
+    assert worker.server.aggregator.residual is not None
+    worker.server.aggregator.residual[:] = np.random.default_rng(0).standard_normal(worker.engine.anchor.vector.size)
+    before = worker.engine.anchor.vector.copy()
+    while worker.engine.anchor.position.round < 13:
+        worker.deliver()
+    assert sum(update.selection.size for update in worker.mailbox.updates) == before.size
+    worker.primary.merge_pending()
+    assert np.abs(worker.engine.anchor.vector - before).mean() > 0.5
+    np.testing.assert_allclose(worker.copy_local_values(), worker.engine.anchor.vector, atol=1e-5)
+
+
+def test_wrong_digest_leaves_the_anchor_unchanged() -> None:
+    worker = LoneWorker(make_model(), WireDtype.INT2)
+    worker.train()
+    worker.contribute()
+    before = worker.engine.anchor.vector.tobytes()
+    *chunks, commit = worker.server_replies()
+    assert isinstance(commit, Commit)
+    for chunk in chunks:
+        worker.receive(chunk)
+    assert worker.receive(replace(commit, digest=commit.digest ^ 1)) == [SendMessage(ResyncRequest(commit.round))]
+    assert worker.engine.anchor.vector.tobytes() == before
+
+
+def test_invalid_scale_is_rejected_on_arrival() -> None:
+    worker = LoneWorker(make_model(), WireDtype.INT2)
+    worker.train()
+    worker.contribute()
+    chunk = worker.server_replies()[0]
+    assert isinstance(chunk, AggregateChunk)
+    with pytest.raises(NonFiniteError):
+        worker.receive(replace(chunk, values=b"\xc0\x7f" + bytes(chunk.values[2:])))
