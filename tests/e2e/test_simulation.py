@@ -21,6 +21,7 @@ from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
+from loscar_lab.simulator.cpu import CpuCosts
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
 from loscar_netem.link_spec import parse_links
@@ -220,3 +221,17 @@ def test_invalid_plans_are_rejected() -> None:
             replace(plan, **bad)
     with pytest.raises(ConfigError, match="did not end"):
         Simulation(replace(_plan(rounds=1000), max_virtual_s=1.0)).run()
+
+
+@pytest.mark.parametrize("payload_scale", [1.0, 10.0])
+@pytest.mark.parametrize(("costs", "total_ns"), [(CpuCosts(4e4, 0), 4e4), (CpuCosts(0, 4e4), 3 * 4e4)])
+def test_rounds_take_the_cpu_time_of_their_values(costs: CpuCosts, total_ns: float, payload_scale: float) -> None:
+    """The three workers compute in parallel, and the server handles their contributions one after the other."""
+    plan = _plan(overlap_steps=0, final_round=FinalRound.NONE, rounds=4)
+    plan = replace(plan, step_s=(0.01,) * 3, payload_scale=payload_scale, cpu_costs=costs)
+    result = Simulation(plan).run()
+    assert result.tuner is not None
+    cpu_s = 1e-9 * total_ns * payload_scale * result.tuner.count
+    # The run ends at the last commit, before the workers merge it.
+    last_merge_s = cpu_s / 2 if costs.worker_ns else 0
+    assert result.virtual_seconds == pytest.approx(4 * (3 * 0.01 + cpu_s) - last_merge_s, rel=0.01)

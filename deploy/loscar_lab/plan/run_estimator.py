@@ -1,7 +1,7 @@
 """Predicts the settings that a run will choose for given links, and its cost.
 
 The run is simulated with the real state machines until auto-tuning has converged. A small proxy model stands in for the
-real model; its messages are scaled so that they occupy the links as long as the real ones would.
+real model; its messages are scaled so that they occupy the links and the CPUs as long as the real ones would.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from loscar_core.protocol.round_plan import RoundKind, resolve_num_coordinates
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 from loscar_core.server.config import ServerLimits
+from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.result import SimulationPlan, SimulationResult
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.speedup import expected_speedup
@@ -65,12 +66,14 @@ class ClusterScenario:
         groups: The workers.
         config: The settings that the user has fixed.
         server_link: The server's own link, or None if it is unlimited. The links in `groups` already include it.
+        cpu_costs: CPU time per averaged value on the workers and on the server.
     """
 
     num_parameters: int
     groups: tuple[WorkerGroup, ...]
     config: RunConfig
     server_link: LinkSpec | None = None
+    cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
 
     def __post_init__(self) -> None:
         if self.config.selection in TOP_K_SELECTIONS:
@@ -261,9 +264,12 @@ Merges = list[list[tuple[RoundRecord, int, int]]]
 
 
 def _simulate(
-    groups: tuple[WorkerGroup, ...], config: RunConfig, size: int, *, identical_models: bool
+    scenario: ClusterScenario, groups: tuple[WorkerGroup, ...], config: RunConfig, *, identical_models: bool
 ) -> tuple[SimulationResult, Merges]:
-    """Simulate a run for a model of `size` parameters, using a small model whose messages are scaled up to match."""
+    """Simulate a run with one worker for each of `groups`, using a small model whose costs are scaled up to match."""
+    size = scenario.num_parameters
+    # The server handles the contributions of all workers, not only of those that are simulated.
+    server_ns = scenario.cpu_costs.server_ns_per_contribution * scenario.workers / len(groups)
     proxy_size = min(size, MAX_STAND_IN_MODEL_SIZE)
 
     def without_jitter(direction: OneWayLinkSpec) -> OneWayLinkSpec:
@@ -291,6 +297,7 @@ def _simulate(
         limits=ServerLimits(min_workers=len(groups), worker_timeout_s=1e12, round_timeout_s=1e12, sizes=sizes),
         max_virtual_s=1e12,
         payload_scale=size / proxy_size,
+        cpu_costs=replace(scenario.cpu_costs, server_ns_per_contribution=server_ns),
     )
     merges: Merges = [[] for _ in groups]
     return Simulation(plan, on_merge=lambda worker, *merge: merges[worker].append(merge)).run(), merges
@@ -301,7 +308,7 @@ def estimate_run(scenario: ClusterScenario) -> RunEstimate:
     num_parameters, groups = scenario.num_parameters, scenario.groups
     rounds = MEASURED_ROUNDS if scenario.config.has_fixed_sync_schedule else TUNING_ROUNDS + MEASURED_ROUNDS
     config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE)
-    result, merges = _simulate(groups, config, num_parameters, identical_models=True)
+    result, merges = _simulate(scenario, groups, config, identical_models=True)
     tuner = result.tuner
     assert tuner is not None
     count = resolve_num_coordinates(scenario.config, num_parameters, TransferSizes()) or math.ceil(
@@ -365,6 +372,6 @@ def _start_and_final_seconds(scenario: ClusterScenario) -> tuple[float, float]:
     groups = scenario.groups if len(scenario.groups) > 1 else scenario.groups * 2
     wire_dtype = scenario.config.wire_dtype or WireDtype.INT8
     config = RunConfig(rounds=1, local_steps=1, selection=SelectionKind.ALL, wire_dtype=wire_dtype)
-    result, merges = _simulate(groups, config, scenario.num_parameters, identical_models=False)
+    result, merges = _simulate(scenario, groups, config, identical_models=False)
     finals = [[record for record, *_ in merged if record.kind == "final"] for merged in merges]
     return result.started_s, max(records[-1].merged_s - (records[0].snapshot_s or 0.0) for records in finals)

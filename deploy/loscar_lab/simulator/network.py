@@ -1,4 +1,9 @@
-"""The simulated transport between the server's state machine and the workers' sessions."""
+"""The simulated transport between the server's state machine and the workers' sessions.
+
+A message waits for its sender's CPU, then for the link, and then for its receiver's CPU. As in real processes, the
+server works on one bucket while others are in flight, but a worker encodes its whole contribution before it sends the
+first message, and merges the aggregate after the commit. Each of the two takes half of the worker's CPU time.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +12,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from loscar_core.errors import LoscarError
-from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.protocol.messages import Commit, Contribution, HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.selection.selectors import indexer_size
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_lab.simulator.cpu import CpuCosts, Processor
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
@@ -26,7 +33,8 @@ class SimulatedNetwork:
     Args:
         events: The simulation's event queue.
         server: The server's state machine.
-        payload_scale: Factor by which the size of a message's values is multiplied on the link.
+        payload_scale: Factor by which the size of a message's values and their CPU time are multiplied.
+        cpu_costs: CPU time per averaged value.
         on_effects: Called with the actions that the server requested, after their messages have been sent.
         on_delivery: Called with a worker after it has received a message.
         on_error: Called with a worker and the error with which the server closes its stream.
@@ -37,6 +45,7 @@ class SimulatedNetwork:
         events: EventQueue,
         server: ServerStateMachine,
         payload_scale: float,
+        cpu_costs: CpuCosts,
         on_effects: Callable[[Sequence[fx.ServerEffect]], None],
         on_delivery: Callable[[SimulatedWorker], None],
         on_error: Callable[[SimulatedWorker, LoscarError], None],
@@ -44,6 +53,9 @@ class SimulatedNetwork:
         self._events = events
         self._server = server
         self._payload_scale = payload_scale
+        self._worker_s_per_value = 1e-9 * cpu_costs.worker_ns * payload_scale
+        self._server_s_per_value = 1e-9 * cpu_costs.server_ns_per_contribution * payload_scale
+        self._server_processor = Processor(events)
         self._on_effects = on_effects
         self._on_delivery = on_delivery
         self._on_error = on_error
@@ -69,8 +81,15 @@ class SimulatedNetwork:
         """Send `message` over the worker's uplink. The message is dropped if the worker is disconnected."""
         if worker.peer is None:
             return
-        arrival_s = worker.uplink.send(self._events.now, self._wire_size(message, encode_worker_message(message)))
-        self._events.call_at(arrival_s, partial(self._deliver_to_server, worker.peer, message))
+        encode_s = aggregate_s = 0.0
+        open_round = worker.session.engine.open_round
+        if isinstance(message, Contribution) and message.offset == 0 and open_round is not None:
+            if message.bucket == 0:
+                encode_s = self._half_round_s(worker)
+            bucket = open_round.buckets[message.bucket]
+            if message.values and not bucket.is_buffer:
+                aggregate_s = self._server_s_per_value * bucket.size
+        worker.processor.submit(encode_s, partial(self._upload, worker, worker.peer, message, aggregate_s))
 
     def apply_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
         """Send the messages and close the streams that the server asks for, then update its timer."""
@@ -86,7 +105,8 @@ class SimulatedNetwork:
                     if worker is not None and worker.peer == peer:
                         if error is not None:
                             self._on_error(worker, error)
-                        self._events.call_at(worker.downlink.last_arrival_s, partial(self._on_closed, worker, peer))
+                        on_closed = partial(worker.processor.submit, 0.0, partial(self._on_closed, worker, peer))
+                        self._events.call_at(worker.downlink.last_arrival_s, on_closed)
                 case _:
                     pass
         self.schedule_tick()
@@ -107,6 +127,18 @@ class SimulatedNetwork:
         payload_bytes = len(getattr(message, "values", b""))
         return len(encoded) + FRAME_BYTES + round((self._payload_scale - 1) * payload_bytes)
 
+    def _half_round_s(self, worker: SimulatedWorker) -> float:
+        """Return the CPU seconds that a worker needs to send its values for the open round, or to merge the result."""
+        open_round = worker.session.engine.open_round
+        return 0.0 if open_round is None else self._worker_s_per_value * indexer_size(open_round.candidate_indexer) / 2
+
+    def _upload(self, worker: SimulatedWorker, peer: int, message: WorkerMessage, aggregate_s: float) -> None:
+        if worker.peer != peer:
+            return
+        arrival_s = worker.uplink.send(self._events.now, self._wire_size(message, encode_worker_message(message)))
+        deliver = partial(self._deliver_to_server, peer, message)
+        self._events.call_at(arrival_s, partial(self._server_processor.submit, aggregate_s, deliver))
+
     def _deliver_to_server(self, peer: int, message: WorkerMessage) -> None:
         if peer in self._streams:
             self.apply_effects(self._server.on_message(peer, message, self._events.now))
@@ -115,7 +147,11 @@ class SimulatedNetwork:
         arrival_s = worker.downlink.send(self._events.now, size)
         if not isinstance(message, HeartbeatReply):
             worker.messages_in_flight += 1
-        self._events.call_at(arrival_s, partial(self._deliver_to_worker, worker, peer, message))
+        self._events.call_at(arrival_s, partial(self._on_arrival_at_worker, worker, peer, message))
+
+    def _on_arrival_at_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage) -> None:
+        deliver = partial(self._deliver_to_worker, worker, peer, message)
+        worker.processor.submit(self._half_round_s(worker) if isinstance(message, Commit) else 0.0, deliver)
 
     def _deliver_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage) -> None:
         if worker.peer != peer:

@@ -16,6 +16,7 @@ from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
+from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_netem.link_spec import LinkSpec
 
@@ -61,7 +62,9 @@ class SimulationPlan:
         max_virtual_s: Virtual time after which the simulation fails.
         batch_sizes: Batch size of each worker. None uses the task's batch size.
         devices: Device of each worker. None uses the CPU.
-        payload_scale: Bytes on a link per byte of model values. Above 1, a small model stands in for a large one.
+        payload_scale: Factor on the bytes and the CPU time of the model's values. Above 1, a small model stands in for
+            a large one.
+        cpu_costs: CPU time per averaged value on the workers and on the server.
         separate_steps: True computes each worker's steps separately, which matches real processes bit for bit. False
             batches the steps if the task allows it, which is much faster and equal up to rounding. None batches
             them if there are at least `MIN_WORKERS_FOR_BATCHING` workers.
@@ -80,6 +83,7 @@ class SimulationPlan:
     batch_sizes: tuple[int, ...] | None = None
     devices: tuple[str, ...] | None = None
     payload_scale: float = 1.0
+    cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
     separate_steps: bool | None = None
 
     @property

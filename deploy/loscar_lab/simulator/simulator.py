@@ -35,6 +35,7 @@ from loscar_core.server.status import RunStatus, build_status
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.allreduce import SimulatedAllReduce
 from loscar_lab.simulator.batched_steps import BatchedSgd
+from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.deferred_steps import DeferredStepRunner
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.events import EventQueue
@@ -87,7 +88,13 @@ class Simulation:
         self._events = EventQueue()
         self._server = ServerStateMachine(plan.config, plan.server_limits, RUN_ID, 0.0)
         self._network = SimulatedNetwork(
-            self._events, self._server, plan.payload_scale, self._on_server_effects, self._on_delivery, self._on_error
+            self._events,
+            self._server,
+            plan.payload_scale,
+            plan.cpu_costs,
+            self._on_server_effects,
+            self._on_delivery,
+            self._on_error,
         )
         self._all_reduce = SimulatedAllReduce(self._events, self._server, self._start_step)
         self._evaluator = Evaluator(plan.task, plan.config.seed)
@@ -167,7 +174,17 @@ class Simulation:
         else:
             uplink = OrderedChannel(predecessor.uplink.model, predecessor.uplink.bytes_sent)
             downlink = OrderedChannel(predecessor.downlink.model, predecessor.downlink.bytes_sent)
-        return SimulatedWorker(index, incarnation, plan.step_s[index], uplink, downlink, session, trainer, flat_model)
+        return SimulatedWorker(
+            index,
+            incarnation,
+            plan.step_s[index],
+            uplink,
+            downlink,
+            session,
+            trainer,
+            flat_model,
+            Processor(self._events),
+        )
 
     def _make_batches(self, index: int, incarnation: int) -> BatchIterator:
         plan = self._plan

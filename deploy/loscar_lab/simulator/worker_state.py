@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from loscar._runner.trainer import Trainer
 from loscar._torch.flat_model import FlatModel
+from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_netem.link_model import OneWayLinkModel
 
@@ -57,6 +58,7 @@ class SimulatedWorker:
         step_s: Virtual duration of one optimizer step.
         uplink: Channel to the server.
         downlink: Channel from the server.
+        processor: The core that encodes and decodes the worker's messages.
         peer: ID of the worker's stream at the server. None while the worker is disconnected.
         messages_in_flight: Messages from the server that have not arrived yet, not counting heartbeat replies.
         waiting_since_s: Virtual time since which training has been blocked by a round. None if it is not blocked.
@@ -71,6 +73,7 @@ class SimulatedWorker:
     session: SimulatedSync
     trainer: Trainer
     flat_model: FlatModel
+    processor: Processor
     peer: int | None = None
     messages_in_flight: int = 0
     waiting_since_s: float | None = None

@@ -38,6 +38,7 @@ from loscar_lab.plan.run_estimator import (
     WorkerGroup,
     estimate_run,
 )
+from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS
 from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.speedup import expected_speedup
 from loscar_netem.link_spec import LinkSpec
@@ -333,3 +334,13 @@ def test_plan_with_unequal_links_fits_each_link(slowdown: str, capsys: pytest.Ca
     assert 0.5 < remote / (10e6 / 8 * 86_400) <= 1
     assert slow < fast / 2, "a worker sends values only if it has taken a step since its last contribution"
     assert plan["server_bytes_in_per_day"] == pytest.approx(fast + remote + slow)
+
+
+@pytest.mark.parametrize("workers", [1, 64])
+def test_plan_predicts_no_more_values_per_second_than_the_cpus_can_average(workers: int) -> None:
+    config = RunConfig(density=1 / 32, local_steps=1, overlap_steps=0, wire_dtype=WireDtype.INT4)
+    group = WorkerGroup(0.5, LinkSpec.parse("none"), workers)
+    estimate = estimate_run(ClusterScenario(124_000_000, (group,), config))
+    costs = DEFAULT_CPU_COSTS
+    expected_ns = costs.worker_ns + workers * costs.server_ns_per_contribution
+    assert 1e9 * (estimate.round_s - group.step_s) / estimate.coordinates == pytest.approx(expected_ns, rel=0.05)
