@@ -454,6 +454,7 @@ class CatchUp:
         residual_lost_round: Last round whose error-feedback residual was lost because a server recovered from a
             worker's replica; 0 if none was. A straggler's update that was applied before then survives only on the
             coordinates that a round up to this one covered.
+        replay: Whether the `AggregateChunk` messages of the rounds in `plans` follow, in place of values.
     """
 
     position: Position
@@ -468,6 +469,7 @@ class CatchUp:
     resume_offset: int = 0
     buffers: int = 0
     residual_lost_round: int = 0
+    replay: bool = False
 
 
 @dataclass(frozen=True, slots=True)

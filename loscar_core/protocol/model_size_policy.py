@@ -18,6 +18,15 @@ MAX_FULL_SYNC_ROUNDS = 32
 MIN_SWEEP_LENGTH = 4
 """Minimum number of rounds in an auto-tuned sweep. A coordinate is then in flight for at most a quarter of the time."""
 
+MIN_SWEEPS_FOR_INT4_FINAL = 8
+"""Number of sweeps after which so little unsent progress remains, relative to the total, that int4 can end the run."""
+
+MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL = 2
+"""The lower limit for a large model, for which int8 would add seconds or minutes to the end of the run.
+
+The last of three sweeps carries a third of the progress, and int4 changes that third by about a tenth of its norm.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class MemoryPolicy:
@@ -28,6 +37,7 @@ class MemoryPolicy:
         selects_ranges: Whether rounds select contiguous ranges by default, which need no index arrays.
         min_sweep_length: Minimum number of rounds that cover the model once, if the server chooses the density.
         full_sync_count: Number of coordinates in each round of a full sync and in each final round.
+        min_sweeps_for_int4_final: Number of sweeps after which the final rounds may use int4 instead of int8.
         limits_prefetch: Whether a worker copies only a fraction of the model ahead between two steps.
         keeps_unconfirmed_sum: Whether a worker keeps the sum of its contributions to an unconfirmed term, so that it
             can send them again if that term is abandoned.
@@ -42,6 +52,7 @@ class MemoryPolicy:
         spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files.
         avoids_snapshots: Whether the server tolerates more lag before it marks a straggler or resends the model.
         compiles_codecs: Whether processes load the compiled codecs, which takes time and memory.
+        aggregate_log_bytes: Bytes of recent encoded aggregates that the server keeps for workers that miss rounds.
         max_stragglers_in_memory: Number of stragglers' replicas that the server keeps in RAM. Others are in files.
     """
 
@@ -49,6 +60,7 @@ class MemoryPolicy:
     selects_ranges: bool
     min_sweep_length: int
     full_sync_count: int
+    min_sweeps_for_int4_final: int
     limits_prefetch: bool
     keeps_unconfirmed_sum: bool
     residual_on_disk: bool
@@ -59,6 +71,7 @@ class MemoryPolicy:
     spills_to_disk: bool
     avoids_snapshots: bool
     compiles_codecs: bool
+    aggregate_log_bytes: int
     max_stragglers_in_memory: int
 
     @staticmethod
@@ -74,6 +87,7 @@ class MemoryPolicy:
             selects_ranges=large,
             min_sweep_length=MAX_FULL_SYNC_ROUNDS if large else MIN_SWEEP_LENGTH,
             full_sync_count=min(num_parameters, full_sync_count),
+            min_sweeps_for_int4_final=MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL if large else MIN_SWEEPS_FOR_INT4_FINAL,
             limits_prefetch=large,
             keeps_unconfirmed_sum=not large,
             residual_on_disk=large,
@@ -84,6 +98,7 @@ class MemoryPolicy:
             spills_to_disk=very_large,
             avoids_snapshots=very_large,
             compiles_codecs=num_parameters >= limits.compiled_codec_model_size,
+            aggregate_log_bytes=int(limits.aggregate_log_fraction * 4 * num_parameters) if very_large else 0,
             max_stragglers_in_memory=limits.straggler_memory_size // max(1, num_parameters),
         )
 

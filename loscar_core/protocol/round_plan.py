@@ -41,9 +41,6 @@ HISTORY_ROUNDS = 256
 MAX_COPY_FRACTION_PER_STEP = 1 / 8
 """Maximum fraction of a large model that a worker prefetches between two steps, for the rounds of the next step."""
 
-MIN_SWEEPS_FOR_INT4_FINAL = 8
-"""Number of sweeps after which so little unsent progress remains, relative to the total, that int4 can end the run."""
-
 
 class RoundKind(IntEnum):
     """The purpose of a round. The numbers are the values on the wire."""
@@ -200,7 +197,8 @@ def plan_round(
     if stopping or (config.rounds is not None and round_ > config.rounds):
         if config.final_round is FinalRound.DENSE:
             # No later round can send the quantization error of a final round, so it uses at least int4 or int8.
-            is_long_run = (round_ - 1) * count > MIN_SWEEPS_FOR_INT4_FINAL * num_parameters
+            min_sweeps = MemoryPolicy.for_model(num_parameters, sizes).min_sweeps_for_int4_final
+            is_long_run = (round_ - 1) * count > min_sweeps * num_parameters
             narrowest = WireDtype.INT4 if is_long_run else WireDtype.INT8
             final_dtype = max(wire_dtype, narrowest, key=lambda dtype: dtype.itemsize)
             final = RoundPlan(round_, RoundKind.FINAL, SelectionKind.ALL, num_parameters, final_dtype)

@@ -14,7 +14,7 @@ from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 
 @dataclass(frozen=True, slots=True)
 class MemoryLimits:
-    """Limits on the memory that a model may cost, in numbers of values.
+    """Limits on the memory that a model may cost. Sizes are numbers of values.
 
     Attributes:
         large_model_size: Models with more parameters get the "large" `MemoryPolicy`.
@@ -25,6 +25,8 @@ class MemoryLimits:
             may synchronize as many buffer values as it has parameters.
         max_integer_buffer_size: Size of the largest integer buffer that is synchronized. Larger integer buffers are
             usually constant masks or quantized weights.
+        aggregate_log_fraction: Size of the server's log of recent aggregates, as a fraction of the bytes of a very
+            large model.
     """
 
     large_model_size: int = 1 << 22
@@ -33,6 +35,7 @@ class MemoryLimits:
     straggler_memory_size: int = 1 << 28
     synced_buffer_budget: int = 1 << 23
     max_integer_buffer_size: int = 1 << 16
+    aggregate_log_fraction: float = 1 / 8
 
 
 @dataclass(frozen=True, slots=True)

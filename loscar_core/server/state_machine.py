@@ -192,7 +192,7 @@ class ServerStateMachine(ServerState):
                 config=self.config,
                 layout=layout,
                 replica=replica,
-                residual=residual,
+                residual=residual if aggregator.needs_to_save_residual else None,
                 elapsed_s=max(0.0, self.elapsed_s(self.now)),
                 finish_reason=(self.stop_reason or "") if is_finished else "",
                 residual_lost_round=aggregator.residual_lost_round,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
 
@@ -45,6 +45,19 @@ class AnchorStatus(Enum):
     """The full snapshot has arrived, but no round has confirmed it yet. Another digest mismatch is fatal."""
 
 
+@dataclass(frozen=True, slots=True)
+class UnreadParameters:
+    """A new worker's parameters, which are copied only if the run starts from them. Most are replaced by a download.
+
+    Attributes:
+        checksum: CRC-32 of the parameters as flat float32.
+        read: Returns the parameters as a new flat float32 array. The model must not change until the worker has joined.
+    """
+
+    checksum: int
+    read: Callable[[], Floats]
+
+
 @dataclass
 class Anchor(GlobalModelReplica):
     """The global model as of the last round that this worker has committed.
@@ -55,18 +68,33 @@ class Anchor(GlobalModelReplica):
         local_slots: Slots that this worker holds in this process or in an earlier one.
         previous_values: Coordinates of the last round, their values before it, and the buffers before it. None after a
             snapshot, and after a dense round, where they would be a second copy of the model.
+        unread: The worker's own parameters while `vector` is only a placeholder for them; otherwise None.
     """
 
     status: AnchorStatus = AnchorStatus.IN_SYNC
     roster: Roster = EMPTY_ROSTER
     local_slots: tuple[int, ...] = ()
     previous_values: tuple[Indexer, Floats, Floats] | None = None
+    unread: UnreadParameters | None = None
     _checksums: tuple[Position, int, tuple[int, int | None]] | None = field(default=None, repr=False)
 
     @classmethod
     def from_replica(cls, replica: GlobalModelReplica) -> Anchor:
         """Create the worker's copy of the global model, which shares the arrays and tables of `replica`."""
         return cls(**{spec.name: getattr(replica, spec.name) for spec in fields(GlobalModelReplica)})
+
+    @classmethod
+    def from_unread(cls, parameters: UnreadParameters, num_parameters: int, buffers: Floats) -> Anchor:
+        """Create the worker's copy of the global model as it is before round 1, without reading the parameters."""
+        placeholder = np.zeros(num_parameters, np.float32)  # It occupies no memory, because it is never written.
+        digest = crc32(as_bytes(buffers), parameters.checksum)
+        return cls(placeholder, buffers, digest=digest, mutable_buffer_size=0, unread=parameters)
+
+    def read_own_parameters(self) -> None:
+        """Copy the worker's own parameters into `vector`, unless it already holds values."""
+        if self.unread is not None:
+            self.vector = self.unread.read()
+            self.unread = None
 
     @property
     def reported_digest(self) -> int:
@@ -187,6 +215,7 @@ class Anchor(GlobalModelReplica):
         copy.
         """
         self.vector = vector
+        self.unread = None
         self.status = AnchorStatus.RECEIVING
         self._checksums = None
 
@@ -209,10 +238,15 @@ class Anchor(GlobalModelReplica):
         indices = snapshot.indices
         if self.status is AnchorStatus.RESYNCING and (indices is None or catch_up.digest == self.reported_digest):
             self.status = AnchorStatus.UNVERIFIED
-        size = self.vector.size if indices is None else indices.size
+        size = snapshot.num_parameters
         after = snapshot.values[:size]
         if snapshot.values.size == 0:
             before = after
+        elif isinstance(indices, slice):  # A replay.
+            assert snapshot.previous_vectors is not None
+            current, before = snapshot.previous_vectors
+            before[:] = current
+            current[:] = after
         elif indices is not None:
             before = self.vector.take(indices)
             self.vector[indices] = after

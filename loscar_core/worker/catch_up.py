@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -19,13 +19,46 @@ from loscar_core.protocol.global_model_replica import (
     slice_indexer,
 )
 from loscar_core.protocol.inclusion_table import InclusionTable
-from loscar_core.protocol.messages import CatchUp, Commit, PartialSnapshot, SnapshotChunk, SnapshotKind
+from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, PartialSnapshot, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.model_size_policy import MemoryPolicy
-from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, missed_coordinates
+from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, RoundPlan, missed_coordinates
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import Indices
-from loscar_core.worker.current_round import WorkerRound
+from loscar_core.selection.selectors import Indexer, Indices, SelectionKind
+from loscar_core.worker.current_round import WorkerRound, make_worker_round
+
+
+class RoundReplay:
+    """Decodes the aggregates of missed rounds, which the server sends in order and without commits.
+
+    Args:
+        plans: Plans of the missed rounds.
+        make_round: Creates the object that collects the aggregate of a round.
+    """
+
+    def __init__(self, plans: Sequence[RoundPlan], make_round: Callable[[RoundPlan], WorkerRound]) -> None:
+        self._rounds = map(make_round, plans)  # Lazily, because each round holds an array of its size.
+        self._current = next(self._rounds, None)
+
+    @property
+    def is_complete(self) -> bool:
+        return self._current is None
+
+    def add_chunk(self, chunk: AggregateChunk) -> WorkerRound | None:
+        """Store the next chunk, and return its round if the chunk completes the round's aggregate.
+
+        Raises:
+            MalformedMessageError: If the chunk is out of order or does not match its round.
+            NonFiniteError: If it contains NaN or infinity.
+        """
+        current = self._current
+        if current is None or chunk.round != current.plan.round:
+            raise MalformedMessageError(f"received an aggregate for round {chunk.round}, which is not being replayed")
+        current.add_chunk(chunk)
+        if not current.is_complete:
+            return None
+        self._current = next(self._rounds, None)
+        return current
 
 
 @dataclass(slots=True)
@@ -34,28 +67,34 @@ class IncomingSnapshot:
 
     Attributes:
         catch_up: The message that announced the snapshot, advanced by the rounds committed during the transfer.
-        indices: Coordinates of a partial snapshot, int64; None for a full snapshot.
+        indices: Coordinates of a partial snapshot, int64, or a slice for a replay; None for a full snapshot.
         values: The parameters at these coordinates, followed by the buffers; float32.
         num_parameters: Number of parameters in `values`.
         filled: Number of values that have arrived.
         patch_indices: In a resumed transfer, the coordinates that arrived before the interruption but changed since.
             The server sends them first. None once they have arrived.
         num_patched: Number of values for `patch_indices` that have arrived.
-        previous_vectors: If the snapshot replaces an entire anchor, the anchor's vector and a copy of it for the merge.
-            The copy grows with each chunk, because copying a large model at once could outlast the worker's lease.
+        previous_vectors: If the snapshot replaces an entire anchor or a range of it, the anchor's values and an array
+            for a copy of them, for the merge. The copy of an entire anchor grows with each chunk, because copying a
+            large model at once could outlast the worker's lease.
+        replay: Set if the server sends missed aggregates in place of values. `values` then begins as a copy of the
+            anchor, so that the anchor stays intact if the stream breaks.
     """
 
     catch_up: CatchUp
-    indices: Indices | None
+    indices: Indexer | None
     values: Floats
     num_parameters: int
     filled: int = 0
     patch_indices: Indices | None = None
     num_patched: int = 0
     previous_vectors: tuple[Floats, Floats] | None = None
+    replay: RoundReplay | None = None
 
     @property
     def is_complete(self) -> bool:
+        if self.replay is not None:
+            return self.replay.is_complete
         return self.patch_indices is None and self.filled == self.values.size
 
     def add_chunk(self, chunk: SnapshotChunk) -> None:
@@ -65,6 +104,8 @@ class IncomingSnapshot:
             MalformedMessageError: If the chunk is out of order or does not match the announced size.
             NonFiniteError: If a parameter is NaN or infinite.
         """
+        if self.replay is not None:
+            raise MalformedMessageError("received snapshot values during a replay")
         patch = self.patch_indices
         values = chunk.decoded_values
         total, start = (self.values.size, self.filled) if patch is None else (patch.size, self.num_patched)
@@ -90,6 +131,23 @@ class IncomingSnapshot:
             if end == total:
                 self.patch_indices = None
 
+    def add_replayed_chunk(self, chunk: AggregateChunk) -> None:
+        """Store the next chunk of a replay, and add its round's aggregate to the values once that is complete."""
+        assert self.replay is not None
+        assert isinstance(self.indices, slice)
+        replayed = self.replay.add_chunk(chunk)
+        if replayed is None:
+            return
+        indexer, start = replayed.indexer, self.indices.start
+        shifted = slice(indexer.start - start, indexer.stop - start) if isinstance(indexer, slice) else indexer - start
+        self.values[shifted] += replayed.delta
+        self._update_buffers(replayed)
+
+    def _update_buffers(self, committed: WorkerRound) -> None:
+        buffers = self.values[self.num_parameters :]
+        if (new_buffers := committed.updated_buffers(buffers)) is not None:
+            buffers[:] = new_buffers
+
     def apply_round(self, term: int, open_round: WorkerRound, commit: Commit, roster: Sequence[bytes | None]) -> None:
         """Add the update of a round that was committed during the model download to the values received so far.
 
@@ -99,9 +157,7 @@ class IncomingSnapshot:
             raise MalformedMessageError("received a commit during a partial catch-up")
         positions = selection_offsets_within(open_round.indexer, 0, self.filled)
         self.values[slice_indexer(open_round.indexer, positions)] += open_round.delta[positions]
-        buffers = self.values[self.num_parameters :]
-        if (new_buffers := open_round.updated_buffers(buffers)) is not None:
-            buffers[:] = new_buffers
+        self._update_buffers(open_round)
         catch_up = self.catch_up
         position = Position(term, open_round.plan.round)
         table = InclusionTable(catch_up.inclusion)
@@ -174,6 +230,10 @@ class SnapshotReceiver:
             MalformedMessageError: If the announced sizes are invalid, or the transfer cannot be resumed at that offset.
         """
         self.interrupt()
+        if catch_up.replay:
+            self._interrupted = None
+            self.incoming = self._begin_replay(catch_up, config.seed, anchor)
+            return self.incoming
         missed = None
         if catch_up.resume_offset or not catch_up.full:
             missed = missed_coordinates(config.seed, anchor.vector.size, catch_up.plans, self._sizes)
@@ -183,6 +243,33 @@ class SnapshotReceiver:
             self._interrupted = None  # Free its memory before allocating the new snapshot.
             self.incoming = self._allocate(catch_up, missed, anchor, is_first=is_first)
         return self.incoming
+
+    def _begin_replay(self, catch_up: CatchUp, seed: int, anchor: GlobalModelReplica) -> IncomingSnapshot:
+        """Copy the range of the anchor that the missed rounds change to a file, to add their aggregates there."""
+        plans, num_parameters, buffer_size = catch_up.plans, anchor.vector.size, anchor.buffers.size
+        missed_rounds = list(range(catch_up.position.round - len(plans) + 1, catch_up.position.round + 1))
+        if catch_up.full or not plans or [plan.round for plan in plans] != missed_rounds:
+            raise MalformedMessageError(f"a replay must list consecutive rounds up to {catch_up.position}")
+        if not all(0 < plan.count <= num_parameters for plan in plans):
+            raise MalformedMessageError(f"a replayed round must select 1 to {num_parameters} coordinates")
+        span = _covering_range(plans, seed, num_parameters)
+        size = span.stop - span.start
+        values = self._array_pool.allocate_on_disk(size + buffer_size)
+        values[:size] = anchor.vector[span]
+        values[size:] = anchor.buffers
+
+        def make_round(plan: RoundPlan) -> WorkerRound:
+            return make_worker_round(plan, seed, num_parameters, buffer_size, self._sizes, self._array_pool)
+
+        return IncomingSnapshot(
+            catch_up,
+            span,
+            values,
+            size,
+            filled=values.size,
+            previous_vectors=(anchor.vector[span], self._array_pool.allocate_on_disk(size)),
+            replay=RoundReplay(plans, make_round),
+        )
 
     def _resume(self, catch_up: CatchUp, missed: Indices | None, num_parameters: int) -> IncomingSnapshot:
         """Continue the interrupted transfer. `missed` are the coordinates that changed since the interruption."""
@@ -219,6 +306,18 @@ class SnapshotReceiver:
         values = allocate(size + buffer_size)
         previous_vectors = (anchor.vector, allocate(size)) if replaces_anchor else None
         return IncomingSnapshot(catch_up, missed, values, size, previous_vectors=previous_vectors)
+
+
+def _covering_range(plans: Sequence[RoundPlan], seed: int, num_parameters: int) -> slice:
+    """Return one range that contains the coordinates of all rounds. It is the whole model unless they select ranges."""
+    start, stop = num_parameters, 0
+    for plan in plans:
+        indexer = plan.indexer(seed, num_parameters) if plan.selection is SelectionKind.RANGE else None
+        if not isinstance(indexer, slice):
+            return slice(0, num_parameters)
+        start = min(start, indexer.start)
+        stop = max(stop, indexer.stop)
+    return slice(start, stop)
 
 
 def snapshot_chunks(replica: GlobalModelReplica, kind: SnapshotKind, chunk_size: int) -> Iterator[SnapshotChunk]:

@@ -61,7 +61,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
-from loscar_core.worker.anchor import Anchor, AnchorStatus
+from loscar_core.worker.anchor import Anchor, AnchorStatus, UnreadParameters
 from loscar_core.worker.catch_up import IncomingSnapshot, SnapshotReceiver, snapshot_chunks
 from loscar_core.worker.contribution_builder import ContributionBuilder
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
@@ -104,7 +104,8 @@ class WorkerStateMachine:
         name: Name of the worker.
         incarnation: ID of this process, 16 bytes: random, or from `make_incarnation_id`.
         layout: Layout of the model.
-        vector: The model's parameters, flat float32. The array becomes `anchor` and is changed in place.
+        vector: The model's parameters, flat float32. The array becomes `anchor` and is changed in place. Pass
+            `UnreadParameters` to copy them only if they are needed.
         buffers: The model's buffers, flat float32.
         run_id: ID of the run to join, 16 bytes; empty to join any run.
         slot: Worker index to request, or None for any.
@@ -128,7 +129,7 @@ class WorkerStateMachine:
         name: str,
         incarnation: bytes,
         layout: Layout,
-        vector: Floats,
+        vector: Floats | UnreadParameters,
         buffers: Floats,
         *,
         run_id: bytes = b"",
@@ -142,7 +143,10 @@ class WorkerStateMachine:
         self.layout = layout
         self.sizes = sizes
         self.array_pool = array_pool or ArrayPool()
-        self.anchor = Anchor.initial(vector, buffers)
+        if isinstance(vector, UnreadParameters):
+            self.anchor = Anchor.from_unread(vector, layout.num_parameters, buffers)
+        else:
+            self.anchor = Anchor.initial(vector, buffers)
         self.contribution_log = ContributionLog()
         self.snapshot_receiver = SnapshotReceiver(sizes, self.array_pool)
         self.plan: RoundPlan | None = None
@@ -418,7 +422,7 @@ class WorkerStateMachine:
             case AggregateChunk() | Commit() | OpenRound() if self._awaits_resync:
                 return []  # The message refers to the diverged anchor.
             case AggregateChunk():
-                self._on_aggregate_chunk(message)
+                return self._on_aggregate_chunk(message)
             case Commit():
                 return self._on_commit(message)
             case SnapshotChunk():
@@ -605,13 +609,18 @@ class WorkerStateMachine:
         self.contribution_log.add(record)
         return record.messages
 
-    def _on_aggregate_chunk(self, chunk: AggregateChunk) -> None:
+    def _on_aggregate_chunk(self, chunk: AggregateChunk) -> list[WorkerEffect]:
+        self.bytes_down += len(chunk.values) + len(chunk.indices)
+        snapshot = self.snapshot_receiver.incoming
+        if snapshot is not None and snapshot.replay is not None:
+            snapshot.add_replayed_chunk(chunk)
+            return self._apply_snapshot(snapshot) if snapshot.is_complete else []
         open_round = self.open_round
         if open_round is None or chunk.round != open_round.plan.round:
             raise MalformedMessageError(f"received an aggregate for round {chunk.round}, which is not open")
-        if self.snapshot_receiver.incoming is None or not open_round.try_skip_chunk(chunk):
+        if snapshot is None or not open_round.try_skip_chunk(chunk):
             open_round.add_chunk(chunk)
-        self.bytes_down += len(chunk.values) + len(chunk.indices)
+        return []
 
     def _on_commit(self, commit: Commit) -> list[WorkerEffect]:
         open_round = self.open_round
@@ -716,6 +725,8 @@ class WorkerStateMachine:
     def _on_catch_up(self, catch_up: CatchUp) -> list[WorkerEffect]:
         config = self._run.require_config()
         self.on_disconnect()  # A catch-up supersedes everything that came before it on this stream.
+        if not catch_up.full:
+            self.anchor.read_own_parameters()
         snapshot = self.snapshot_receiver.begin(catch_up, config, self.anchor, is_first=not self.initialized)
         if not self.initialized and snapshot.indices is None and snapshot.values.size:
             self.anchor.begin_receiving_snapshot(snapshot.values[: self.layout.num_parameters])
@@ -796,6 +807,7 @@ class WorkerStateMachine:
         anchor = self.anchor
         if kind is SnapshotKind.INITIAL_MODEL and anchor.status is AnchorStatus.RECEIVING:
             return [InitialModelRequested()]
+        anchor.read_own_parameters()
         effects: list[WorkerEffect] = []
         if kind is SnapshotKind.ANCHOR:
             header = anchor.snapshot_header(self._run.require_config(), self.elapsed_s, NUM_RECENT_ROUNDS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import loscar
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
+from loscar._torch.flat_model import FlatModel
 from loscar._torch.model_metadata import encode_metadata, model_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
 from loscar_proto.system import memory
@@ -147,3 +149,24 @@ def test_long_values_are_shortened_and_still_differ() -> None:
     assert first != second
     assert len(first) <= 200
     assert encode_metadata({"alpha": 8}) == encode_metadata({"alpha": 8.0})
+
+
+@pytest.mark.parametrize(("same_weights", "num_copies"), [(False, 0), (True, 1)])
+def test_new_worker_copies_its_model_only_if_the_run_starts_from_it(
+    same_weights: bool, num_copies: int, processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = processes.server("--min-workers", "1", "--local-steps", "1")
+    first, second = (nn.Sequential(nn.Linear(600, 500), nn.Linear(3, 1).bfloat16()) for _ in range(2))
+    if same_weights:
+        second.load_state_dict(first.state_dict())
+    read_parameters, copied = FlatModel.read_parameters, []
+
+    def counting_read(flat_model: FlatModel) -> Any:
+        copied.append(flat_model)
+        return read_parameters(flat_model)
+
+    with closing(loscar.join(server.address, first, name="first")):
+        monkeypatch.setattr(FlatModel, "read_parameters", counting_read)
+        with closing(loscar.join(server.address, second, name="second")) as session, session.global_model():
+            torch.testing.assert_close(second.state_dict(), first.state_dict(), rtol=0, atol=0)
+    assert len(copied) == num_copies

@@ -9,11 +9,12 @@ import pytest
 from cluster import Cluster, SimWorker
 from scripted_server import RUN_ID, ScriptedServer
 from slow_link import FAST_S, ConstantSteps, SlowLink
+from small_sizes import POLICY_SIZES
 from unstable_links import UnstableLinks
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import RejectedError, RoundMismatchError
-from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
+from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
 from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
@@ -199,3 +200,34 @@ def test_long_pause_does_not_create_spurious_progress() -> None:
     paused.merge()
     anchor = paused.engine.anchor.vector
     assert np.abs(paused.live - anchor).max() < 0.005 * (anchor - before).min()
+
+
+def finish_run(policy: str, num_sweeps: int, final_round: FinalRound = FinalRound.DENSE) -> ScriptedServer:
+    """Return a server that has finished a run of `num_sweeps` sweeps in int2, with the named memory policy."""
+    config = {"rounds": num_sweeps, "wire_dtype": WireDtype.INT2, "final_round": final_round}
+    server = ScriptedServer(num_parameters=64, config=config, sizes=POLICY_SIZES[policy]).start(1)
+    while not server.logged(fx.RunFinished):
+        server.contribute(1)
+        server.drained(1)
+    return server
+
+
+@pytest.mark.parametrize(
+    ("policy", "num_sweeps", "dtype"),
+    [("standard", 3, WireDtype.INT8), ("large", 1, WireDtype.INT8), ("large", 3, WireDtype.INT4)],
+)
+def test_final_rounds_of_a_large_model_use_int4_after_few_sweeps(
+    policy: str, num_sweeps: int, dtype: WireDtype
+) -> None:
+    plans = [event.plan for event in finish_run(policy, num_sweeps).logged(fx.RoundCommitted)]
+    assert {plan.wire_dtype for plan in plans if plan.kind is RoundKind.FINAL} == {dtype}
+
+
+@pytest.mark.parametrize(("final_round", "has_residual"), [(FinalRound.DENSE, False), (FinalRound.NONE, True)])
+def test_checkpoint_of_a_large_model_has_no_residual_after_the_final_rounds(
+    final_round: FinalRound, has_residual: bool
+) -> None:
+    """Without final rounds, the residual may still hold the updates of stragglers."""
+    *_, saved = finish_run("large", 1, final_round).machine.iter_saved_state()
+    assert saved is not None
+    assert (saved.residual is not None) is has_residual

@@ -2,6 +2,8 @@
 
 Both sides derive the coordinates of the missed rounds from their settings, and the server sends the current values of
 the global model at those coordinates. Sending values instead of missed aggregates needs no state per absent worker.
+For a very large model, the values of even one round are too many, so the server replays the missed rounds from its
+`AggregateLog` while that still has them.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer
+from loscar_core.server.replication.aggregate_log import AggregateLog
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 
@@ -52,6 +55,7 @@ def plan_catch_up(
     recent_plans: tuple[RoundPlan, ...] = (),
     digests: Mapping[Position, int] | None = None,
     chunk_size: int = 0,
+    first_logged_round: int | None = None,
 ) -> tuple[CatchUp, SnapshotTransfer | None]:
     """Determine which values a member needs to bring its replica (copy of the global model) up to date.
 
@@ -65,11 +69,13 @@ def plan_catch_up(
         digests: Digests of the member's last rounds. The member gets the whole model unless they match the server's at
             the last common round, since two servers may have used the same term. None skips this check.
         chunk_size: Number of values per message; 0 for the default.
+        first_logged_round: Oldest round from which on the server can replay all aggregates; None if it has none.
 
     Returns:
-        The catch-up message, and the transfer that follows it, or None if the member lacks no values.
+        The catch-up message, and the transfer that follows it, or None if the member lacks no values or gets a replay.
     """
     base = 0
+    replay = False
     plans = None
     num_mutable = state.mutable_buffer_size
     if round_ is not None:
@@ -82,8 +88,10 @@ def plan_catch_up(
             if newer is not None and len(abandoned) == round_ - base:
                 plans = abandoned + newer
                 num_mutable = None if abandoned else num_mutable
-    indices = missed_coordinates(seed, state.vector.size, plans, sizes)
-    full = indices is None
+                is_logged = first_logged_round is not None and first_logged_round <= base + 1
+                replay = is_logged and bool(newer) and not abandoned
+    indices = None if replay else missed_coordinates(seed, state.vector.size, plans, sizes)
+    full = indices is None and not replay
     num_buffer_values = state.buffers.size if full or num_mutable is None else num_mutable
     announcement = CatchUp(
         position=state.position,
@@ -95,9 +103,10 @@ def plan_catch_up(
         inclusion=state.inclusion.entries(),
         recent_rounds=state.history.last(NUM_RECENT_ROUNDS),
         members=state.members,
-        buffers=0 if full or not plans else num_buffer_values,
+        buffers=0 if full or replay or not plans else num_buffer_values,
+        replay=replay,
     )
-    if plans == ():
+    if plans == () or replay:
         return announcement, None
     size = state.vector.size if indices is None else indices.size
     return announcement, SnapshotTransfer(indices, size + num_buffer_values, chunk_size or sizes.snapshot_chunk_size)
@@ -167,6 +176,7 @@ class CatchUpSender:
         self._members, self._config, self._limits = aggregator.members, aggregator.config, aggregator.limits
         self._sizes = aggregator.limits.sizes
         self._avoids_snapshots = aggregator.memory_policy.avoids_snapshots
+        self._log = AggregateLog(aggregator.memory_policy.aggregate_log_bytes, aggregator.limits.file_allocator)
 
     def on_join(self, member: Member, hello: Hello, now: float) -> list[ServerEffect]:
         """Return the send actions that bring a joining worker's copy of the global model up to date.
@@ -250,8 +260,10 @@ class CatchUpSender:
         aggregator = self._aggregator.aggregator_for(member)
         state, seed, sizes = aggregator.replica, self._config.seed, self._sizes
         patch = None
+        # A straggler has rounds of its own, which are not logged.
+        first_logged_round = self._log.first_round if member.straggler_aggregator is None else None
         announcement, transfer = plan_catch_up(
-            state, seed, sizes, term_history, round_, recent, digests, member.replication.chunk_size
+            state, seed, sizes, term_history, round_, recent, digests, member.replication.chunk_size, first_logged_round
         )
         if (lost_round := self._aggregator.residual_lost_round) > 0:
             # A straggler needs the rounds before the loss to find which of its updates were delivered.
@@ -266,6 +278,9 @@ class CatchUpSender:
             )
         member.start_streaming(state.position.round, transfer)
         messages: list[ServerMessage] = [announcement]
+        if announcement.replay:
+            messages += self._log.chunks_after(announcement.base_round)
+            member.replication.extend_lease_until(now + self._limits.round_timeout_s)
         while patch is not None and patch.offset < patch.total:
             messages.append(next_snapshot_chunk(state, patch))
         while member.replication.transfer is not None and member.replication.transfer.indices is not None:
@@ -343,10 +358,12 @@ class CatchUpSender:
         return [send for send in sends if send.peers]
 
     def on_commit(self, accumulator: RoundAccumulator) -> None:
-        """Count a committed round as queued for each worker, and stop sending to workers that are too far behind."""
+        """Log a committed round, count it as queued for each worker, and pause workers that are too far behind."""
         plan, state = accumulator.plan, self._aggregator.replica
         max_backlog_bytes = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
-        size = sum(len(chunk.values) + len(chunk.indices) for chunk in accumulator.aggregated_chunks())
+        chunks = accumulator.aggregated_chunks()
+        self._log.append(plan.round, chunks)
+        size = sum(len(chunk.values) + len(chunk.indices) for chunk in chunks)
         for member in self._members.by_peer.values():
             if member.is_streaming and member.straggler_aggregator is None:
                 member.replication.on_round_queued(plan.round, size)

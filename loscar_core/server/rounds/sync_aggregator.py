@@ -293,6 +293,19 @@ class SyncAggregator(Aggregator):
         """Whether the open round is one of those that end the run, or no round is open at all."""
         return self.open_round is None or self.open_round.plan.kind is RoundKind.FINAL
 
+    @property
+    def needs_to_save_residual(self) -> bool:
+        """Whether a checkpoint must include the error-feedback residual.
+
+        After the final rounds it holds only their quantization error, which the workers discard on their side too.
+        For a large model, writing it would keep all workers waiting for the end of the run.
+        """
+        if not (self.ended and self.memory_policy.residual_on_disk):
+            return True
+        plans = [entry.plan for entry in self.replica.history.last(MAX_FULL_SYNC_ROUNDS)]
+        ended_with_final_round = bool(plans) and plans[-1].kind is RoundKind.FINAL
+        return not (ended_with_final_round and covers_all_coordinates(plans, self.replica.vector.size))
+
     def display_names(self, workers: Collection[bytes]) -> list[str]:
         """Return the sorted names of the workers with these IDs, whether they are connected or not."""
         names = {member.worker_id: member.name for member in self.members.workers()}

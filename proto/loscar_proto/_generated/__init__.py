@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "63e0bee41ad1c30deca0f84c82ecea8ca61b0f917ca80a851299a1abbe02a71b"
+SHA256 = "cad0cea6cdc1303436ebda279353dbf7919ba786661ec22910aaaa55fcf4c8a5"

@@ -336,6 +336,7 @@ def test_plan_with_unequal_links_fits_each_link(slowdown: str, capsys: pytest.Ca
     assert plan["server_bytes_in_per_day"] == pytest.approx(fast + remote + slow)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 64])
 def test_plan_predicts_no_more_values_per_second_than_the_cpus_can_average(workers: int) -> None:
     config = RunConfig(density=1 / 32, local_steps=1, overlap_steps=0, wire_dtype=WireDtype.INT4)

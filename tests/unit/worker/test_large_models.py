@@ -56,15 +56,15 @@ def assert_peak_memory(max_bytes: float) -> Iterator[None]:
 class Pair:
     """A run in which peer 1 changes the global model, and a real worker that takes no steps."""
 
-    def __init__(self, dtype: torch.dtype) -> None:
+    def __init__(self, dtype: torch.dtype, sizes: TransferSizes = SIZES) -> None:
         self.model = nn.ParameterList([torch.ones(SIZE, dtype=dtype)])
-        view = FlatModel(self.model, sizes=SIZES)
-        self.driver = ScriptedServer(num_parameters=SIZE, config=RANGES | {"local_steps": None}, sizes=SIZES)
+        view = FlatModel(self.model, sizes=sizes)
+        self.driver = ScriptedServer(num_parameters=SIZE, config=RANGES | {"local_steps": None}, sizes=sizes)
         self.driver.layout, self.driver.vector = view.layout, np.linspace(1, 2, SIZE, dtype=np.float32)
         self.driver.start(1)
         state = view.layout, view.read_parameters(), view.read_buffers()
         engine = WorkerStateMachine(
-            "w", b"w" * 16, *state, sizes=SIZES, array_pool=ArrayPool(allocate_in_temp_file_or_warn)
+            "w", b"w" * 16, *state, sizes=sizes, array_pool=ArrayPool(allocate_in_temp_file_or_warn)
         )
         self.worker = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
         self.peer = 1
@@ -96,10 +96,11 @@ class Pair:
         return torch.from_numpy(self.driver.machine.replica.vector)
 
 
+@pytest.mark.parametrize("replays", [False, True])
 @pytest.mark.parametrize("missed", [2, 40])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
-def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype, missed: int) -> None:
-    pair = Pair(dtype)
+def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype, missed: int, replays: bool) -> None:
+    pair = Pair(dtype, replace(SIZES, memory=replace(SIZES.memory, aggregate_log_fraction=1 / 8 if replays else 0)))
     pair.rounds(1)
     pair.worker.primary.merge_pending()
     difference = pair.model[0].detach().float() - pair.global_model.to(dtype).float()

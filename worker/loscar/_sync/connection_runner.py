@@ -25,6 +25,7 @@ from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.model_layout import Shard, require_same_layout
+from loscar_core.worker.anchor import UnreadParameters
 from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
@@ -95,7 +96,7 @@ class ConnectionRunner:
             request.name,
             request.incarnation,
             flat_model.layout,
-            flat_model.read_parameters(),
+            UnreadParameters(flat_model.checksum_parameters(), flat_model.read_parameters),
             flat_model.read_buffers(),
             run_id=request.run_id,
             slot=request.slot,

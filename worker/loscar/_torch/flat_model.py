@@ -37,8 +37,9 @@ from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
 from loscar._torch.weight_constraints import WeightConstraints
 from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, ModelChangedError
-from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -407,6 +408,16 @@ class FlatModel:
         for _ in self.gather_incrementally(selected, copy):
             copy.values()  # Lets the next chunk reuse the pinned memory, which PyTorch never releases.
         return copy.values()
+
+    def checksum_parameters(self) -> int:
+        """Return the CRC-32 of the result of `read_parameters`, without a copy of the model."""
+        size, block_size = self.layout.num_parameters, self._sizes.gather_block_size
+        pool = ArrayPool()
+        checksum = 0
+        for start in range(0, size, block_size):
+            block = self.gather(self.select(slice(start, min(start + block_size, size))), pool)
+            checksum = crc32(as_bytes(block.values()), checksum)
+        return checksum
 
     def round_to_float32(self) -> None:
         """Round float64 parameters to float32, the precision of the global model."""

@@ -1,0 +1,158 @@
+"""Tests of the catch-up of very large models, which replays the missed aggregates instead of sending values."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from random_schedules import RandomSchedule
+from scripted_server import ScriptedServer, incarnation
+from small_sizes import SMALL
+
+from loscar._sync import communicator
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.messages import AggregateChunk, CatchUp, ServerMessage, SnapshotChunk, SnapshotKind
+from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.replication.aggregate_log import AggregateLog
+from loscar_core.worker.catch_up import SnapshotReceiver
+from loscar_core.worker.effects import CatchUpUpdate, WorkerEffect
+from loscar_core.worker.state_machine import WorkerStateMachine
+
+SIZE, SWEEP_LENGTH = 1 << 13, 16
+SIZES = TransferSizes(max_partial_catch_up=0, memory=MemoryLimits(very_large_model_size=1))
+
+
+class AbsentWorker:
+    """A worker that has followed three rounds of peer 1, and then missed `num_missed` rounds."""
+
+    def __init__(self, num_missed: int, selection: SelectionKind = SelectionKind.RANGE) -> None:
+        config = {"selection": selection, "density": 1 / SWEEP_LENGTH, "wire_dtype": WireDtype.INT4}
+        self.server = server = ScriptedServer(num_parameters=SIZE, config=config, sizes=SIZES).start(1)
+        self.engine = WorkerStateMachine(
+            "b", incarnation("b"), server.layout, server.vector.copy(), server.buffers, sizes=SIZES
+        )
+        self.peer = 2
+        server.send(self.peer, self.engine.make_hello())
+        self.run_rounds(3)
+        self.receive(server.sent.pop(self.peer))
+        server.drop(self.peer)
+        self.run_rounds(num_missed)
+
+    def run_rounds(self, count: int) -> None:
+        for _ in range(count):
+            self.server.contribute(1, 0.3 + self.server.round / 7)
+            self.server.drained(1)
+
+    def reconnect(self) -> list[ServerMessage]:
+        """Open a new stream, and return the server's replies."""
+        self.peer += 1
+        self.server.send(self.peer, self.engine.make_hello())
+        return self.server.sent.pop(self.peer)
+
+    def receive(self, messages: list[ServerMessage]) -> list[WorkerEffect]:
+        return [effect for message in messages for effect in self.engine.on_message(message)]
+
+    def assert_in_sync(self) -> None:
+        replica = self.server.machine.replica
+        assert replica is not None
+        assert self.engine.anchor.position == replica.position
+        assert self.engine.anchor.vector.tobytes() == replica.vector.tobytes()
+
+
+@pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP])
+@pytest.mark.parametrize("num_missed", [1, SWEEP_LENGTH - 1])
+def test_missed_rounds_cost_only_their_aggregates(num_missed: int, selection: SelectionKind) -> None:
+    worker = AbsentWorker(num_missed, selection)
+    old = worker.engine.anchor.vector.copy()
+    messages = worker.reconnect()
+    num_bytes = sum(len(getattr(message, "values", b"")) for message in messages)
+    assert num_bytes < 0.6 * num_missed * SIZE / SWEEP_LENGTH  # Half a byte for each missed value, and the scales.
+    [update] = [effect for effect in worker.receive(messages) if isinstance(effect, CatchUpUpdate)]
+    worker.assert_in_sync()
+    np.testing.assert_array_equal(update.anchor, old[update.indices])
+    np.testing.assert_array_equal(update.new_anchor, worker.engine.anchor.vector[update.indices])
+    worker.run_rounds(2)
+    worker.receive(worker.server.sent.pop(worker.peer))
+    worker.assert_in_sync()
+
+
+def test_absence_longer_than_the_log_requires_a_full_snapshot() -> None:
+    [catch_up] = [message for message in AbsentWorker(SWEEP_LENGTH + 1).reconnect() if isinstance(message, CatchUp)]
+    assert catch_up.full
+    assert not catch_up.replay
+
+
+def test_interrupted_replay_leaves_the_anchor_intact() -> None:
+    worker = AbsentWorker(4)
+    old = worker.engine.anchor.vector.copy()
+    messages = worker.reconnect()
+    last = max(index for index, message in enumerate(messages) if isinstance(message, AggregateChunk))
+    worker.receive(messages[:last])
+    np.testing.assert_array_equal(worker.engine.anchor.vector, old)
+    worker.server.drop(worker.peer)
+    worker.run_rounds(1)
+    worker.receive(worker.reconnect())
+    worker.assert_in_sync()
+
+
+@pytest.mark.parametrize("fault", ["no plans", "gap", "too many coordinates", "skipped round", "snapshot values"])
+def test_malformed_replay_is_rejected(fault: str) -> None:
+    worker = AbsentWorker(3)
+    messages = worker.reconnect()
+    index, catch_up = next((i, message) for i, message in enumerate(messages) if isinstance(message, CatchUp))
+    first, second, third = catch_up.plans
+    faulty: dict[str, list[ServerMessage]] = {
+        "no plans": [replace(catch_up, plans=())],
+        "gap": [replace(catch_up, plans=(first, third))],
+        "too many coordinates": [replace(catch_up, plans=(replace(first, count=SIZE + 1), second, third))],
+        "skipped round": [catch_up, messages[index + 2]],
+        "snapshot values": [catch_up, SnapshotChunk(SnapshotKind.CATCH_UP, 0, 3 * first.count, bytes(4))],
+    }
+    worker.receive(messages[:index])
+    with pytest.raises(MalformedMessageError):
+        worker.receive(faulty[fault])
+
+
+def test_aggregate_log_returns_the_latest_rounds_that_fit() -> None:
+    rng = np.random.default_rng(0)
+    log = AggregateLog(100, lambda _: None)
+    kept: list[AggregateChunk] = []
+    for round_ in range(1, 200):
+        chunks = [
+            AggregateChunk(round_, bucket, 0, rng.bytes(rng.integers(48)), b"\x01", rng.bytes(rng.integers(16)))
+            for bucket in range(2)
+        ]
+        log.append(round_, chunks)
+        kept += chunks
+        while sum(len(chunk.values) + len(chunk.indices) for chunk in kept) > 100:
+            del kept[:2]
+        assert log.first_round == (kept[0].round if kept else None)
+        assert list(log.chunks_after(0)) == kept
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP, SelectionKind.TOPK])
+def test_invariants_hold_with_replays_in_random_schedules(
+    selection: SelectionKind, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Merges are staged in float32 here, because the oracle does not model their rounding to bfloat16."""
+    monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
+    sizes = replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1, aggregate_log_fraction=3))
+    num_replays = 0
+    begin = SnapshotReceiver.begin
+
+    def counting_begin(receiver: SnapshotReceiver, catch_up: CatchUp, *args: Any, **kwargs: Any) -> Any:
+        nonlocal num_replays
+        num_replays += catch_up.replay
+        return begin(receiver, catch_up, *args, **kwargs)
+
+    monkeypatch.setattr(SnapshotReceiver, "begin", counting_begin)
+    schedule = RandomSchedule(cut=0.01, cuts=30, kill=0.0005, joiners=2, backlog=3, rounds=20, sizes=sizes)
+    for seed in range(6):
+        replace(schedule, selections=(selection,)).run(seed)
+    assert num_replays >= 5
