@@ -194,6 +194,19 @@ def validate_payload(payload: Payload, wire_dtype: WireDtype, count: int, max_ma
         decode(payload, wire_dtype, count, max_magnitude)
 
 
+def slice_payload(payload: Payload, wire_dtype: WireDtype, count: int, start: int, stop: int) -> Payload:
+    """Return the payload that encodes the values [start, stop) of a payload of `count` values.
+
+    Both bounds must be multiples of `QUANTIZATION_BLOCK_SIZE` or equal to `count`.
+    """
+    codec = wire_dtype.codec
+    if stop - start == count:
+        return payload
+    if isinstance(codec, PackedCodec):
+        return codec.cut(payload, count, start, stop)
+    return memoryview(payload)[codec.size(start) : codec.size(stop)]
+
+
 def payload_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> NDArray[np.float32]:
     """Return the Euclidean norm of each block of 512 encoded values, as ⌈count/512⌉ float32.
 

@@ -116,6 +116,12 @@ class PackedCodec:
         """Add `factor` times the decoded values to `out`, which is not changed if the payload is invalid."""
         self._decode(payload, out, np.float32(factor))
 
+    def cut(self, payload: Payload, count: int, start: int, stop: int) -> bytes:
+        """Return the payload of the values [start, stop) of a payload of `count` values, cut between groups."""
+        headers, packed = self._split(np.frombuffer(payload, np.uint8), count)
+        groups = slice(start // self.group_size, ceil_div(stop, self.group_size))
+        return headers[groups].tobytes() + packed[self._byte_range(start, stop)].tobytes()
+
     def magnitude_bound(self, payload: Payload, count: int) -> float:
         """Validate a payload of `count` values, and return an upper bound of their magnitudes."""
         headers, _ = self._split(np.frombuffer(payload, np.uint8), count)

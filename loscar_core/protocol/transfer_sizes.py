@@ -60,7 +60,7 @@ class TransferSizes:
         min_snapshot_chunk_size: Lower limit of the snapshot chunk size for members on slow links.
         max_snapshot_growth: Maximum factor by which the snapshot data queued at a time grows on a fast link.
         checkpoint_block_size: Number of values that the server copies for a checkpoint before it handles other events.
-        merge_block_size: Number of coordinates that a worker merges at a time on the CPU, at least one bucket.
+        merge_block_size: Number of coordinates that a worker merges at a time on the CPU, chosen to fit in the cache.
         gather_block_size: Number of coordinates that a worker copies at a time, about a millisecond of work.
         memory: Thresholds from which `MemoryPolicy.for_model` derives the policy.
     """

@@ -6,13 +6,22 @@ With 2 bits per value, a decoded copy would be 15 times as large, and writing it
 from __future__ import annotations
 
 import bisect
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
 
-from loscar_core.compression.dtypes import Payload, WireDtype, decode, decode_add
+from loscar_core.compression.dtypes import (
+    QUANTIZATION_BLOCK_SIZE,
+    Payload,
+    WireDtype,
+    decode,
+    decode_add,
+    slice_payload,
+)
 from loscar_core.protocol.global_model_replica import Floats
 
 
@@ -39,10 +48,23 @@ class EncodedVector:
     def insert(self, chunk: EncodedChunk) -> None:
         bisect.insort(self.chunks, chunk, key=attrgetter("start"))
 
-    def chunks_within(self, start: int, stop: int) -> list[EncodedChunk]:
-        """Return the chunks that cover at least one of the positions [start, stop)."""
+    def chunks_within(self, start: int, stop: int) -> Iterator[EncodedChunk]:
+        """Yield chunks that cover the positions [start, stop), cut so that little else has to be decoded.
+
+        A chunk either lies within the range, or is a single quantization block that contains one of its ends.
+        """
         first = bisect.bisect_right(self.chunks, start, key=attrgetter("stop"))
-        return self.chunks[first : bisect.bisect_left(self.chunks, stop, key=attrgetter("start"))]
+        for chunk in self.chunks[first : bisect.bisect_left(self.chunks, stop, key=attrgetter("start"))]:
+            count = chunk.stop - chunk.start
+            cuts = set()
+            for end in (max(0, start - chunk.start), min(count, stop - chunk.start)):
+                block_start = end if end == count else end - end % QUANTIZATION_BLOCK_SIZE
+                cuts |= (
+                    {end} if end == block_start else {block_start, min(count, block_start + QUANTIZATION_BLOCK_SIZE)}
+                )
+            for low, high in pairwise(sorted(cuts)):
+                payload = slice_payload(chunk.payload, self.dtype, count, low, high)
+                yield EncodedChunk(chunk.start + low, chunk.start + high, payload)
 
     def add_to(self, out: Floats, start: int = 0, sign: float = 1.0) -> None:
         """Add `sign` (1 or -1) times the values from position `start` on to `out`, a contiguous float32 vector."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import combinations
 
 import numpy as np
 import pytest
@@ -51,17 +52,18 @@ def test_torch_decodes_any_codes_of_rotated_groups_like_the_codec(dtype: WireDty
     assert decoded.numpy().tobytes() == decode(payload, dtype, count).tobytes()
 
 
-def test_any_range_of_an_encoded_vector_can_be_added() -> None:
-    vector, expected = EncodedVector(WireDtype.INT8), np.zeros(12, np.float32)
-    for start, stop in ((8, 11), (0, 3), (3, 6)):
-        payload = encode(np.arange(start + 1, stop + 1, dtype=np.float32), vector.dtype)
-        vector.insert(EncodedChunk(start, stop, payload))
-        expected[start:stop] = decode(payload, vector.dtype, stop - start)
-    for start in range(12):
-        for stop in range(start, 13):
-            out = np.ones(stop - start, np.float32)
-            vector.add_to(out, start, -1.0)
-            np.testing.assert_array_equal(out, 1 - expected[start:stop])
+@pytest.mark.parametrize("dtype", QUANTIZED)
+def test_any_range_of_an_encoded_vector_can_be_added(dtype: WireDtype) -> None:
+    values = np.random.default_rng(0).standard_normal(5000, np.float32) ** 3
+    vector, expected = EncodedVector(dtype), np.zeros_like(values)
+    for start, stop in ((3072, 4901), (0, 2048), (2048, 2560)):
+        vector.insert(EncodedChunk(start, stop, encode(values[start:stop], dtype)))
+        expected[start:stop] = decode(encode(values[start:stop], dtype), dtype, stop - start)
+    for start, stop in combinations((0, 1, 300, 512, 1537, 2048, 2600, 3073, 4608, 4700, 4901, 5000), 2):
+        out = np.ones(stop - start, np.float32)
+        vector.add_to(out, start, -1.0)
+        assert out.tobytes() == (1 - expected[start:stop]).tobytes()
+        assert all(start - 512 < chunk.start and chunk.stop < stop + 512 for chunk in vector.chunks_within(start, stop))
 
 
 @pytest.mark.parametrize(

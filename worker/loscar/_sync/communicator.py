@@ -358,8 +358,6 @@ class Communicator:
         update = _without_arrays(aggregate)
         staged = None if self._prefetcher is None else self._prefetcher.used_snapshots.get(round_number)
         if terms := self._encoded_merge_terms(aggregate):
-            # A payload is decoded as a whole, so the training thread must not pause within a bucket.
-            selection = selection.split_range(make_buckets(selection.size, sizes=self._engine.sizes)[0].size)
             return PreparedUpdate(update, now, selection, encoded_terms=terms, staged_snapshot=staged)
         merge = self._compute_merge(aggregate)
         if merge is None:

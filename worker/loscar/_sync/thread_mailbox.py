@@ -147,9 +147,9 @@ class PreparedUpdate:
         """
         if self.encoded_terms:
             positions = self.selection.storage_indexers[indexer_number][2]
-            assert isinstance(positions, slice)
+            start = chunk.start + (positions.start if isinstance(positions, slice) else 0)
             for sign, vector in self.encoded_terms:
-                add_encoded(local_values, vector, positions.start + chunk.start, sign)
+                add_encoded(local_values, vector, start, sign)
             return local_values
         if self.old_anchor:
             _, values = self.anchor_and_delta(indexer_number, chunk)

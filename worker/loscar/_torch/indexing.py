@@ -60,20 +60,6 @@ class PreparedSelection:
     size: int
     storage_indexers: tuple[tuple[int, StorageIndexer, Tensor | slice | None], ...]
 
-    def split_range(self, block_size: int) -> PreparedSelection:
-        """Return this selection of contiguous coordinates with its slices cut at every `block_size`-th position."""
-        indexers: list[tuple[int, slice, slice]] = []
-        for storage_index, indexer, positions in self.storage_indexers:
-            assert isinstance(indexer, slice)
-            start = positions.start if isinstance(positions, slice) else 0
-            shift = indexer.start - start
-            end = indexer.stop - shift
-            while start < end:
-                stop = min(end, start - start % block_size + block_size)
-                indexers.append((storage_index, slice(start + shift, stop + shift), slice(start, stop)))
-                start = stop
-        return PreparedSelection(self.size, tuple(indexers))
-
 
 def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
     """Return `values` on `device`. A copy to a GPU is queued without blocking the calling thread."""
