@@ -2,7 +2,8 @@
 
 Normally distributed float32 values are encoded and decoded on one core, with all checks, in three message sizes. The
 table shows millions of values per second, and the time relative to a plain copy. Each result is the fastest of many
-interleaved repetitions. Target: int4 and int2 reach 200 M values/s in messages of 65,536 values.
+interleaved repetitions. int4, int2 and int1 use their compiled kernels, as they do with large models, unless
+`--numpy` is given. Target: they reach 200 M values/s in messages of 65,536 values.
 
     python benchmarks/links/wire_dtypes.py      half a minute
 """
@@ -18,6 +19,7 @@ import numpy as np
 
 from benchmarks import _bench
 from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.compression.packed import load_kernels
 from loscar_core.server.aggregation.accumulator import MAX_MAGNITUDE
 
 MESSAGE_SIZES, SECONDS = (1 << 14, 1 << 16, 1 << 20), 1.5
@@ -55,9 +57,13 @@ def measure(dtype: WireDtype, message: int) -> dict[str, Any]:
 
 
 def main() -> int:
-    arguments = _bench.parser(__doc__).parse_args()
+    parser = _bench.parser(__doc__)
+    parser.add_argument("--numpy", action="store_true", help="measure the codecs that small models use")
+    arguments = parser.parse_args()
+    if not arguments.numpy:
+        load_kernels()
     cases = [measure(dtype, message) for message in MESSAGE_SIZES for dtype in WireDtype]
-    usual = [c for c in cases if c["message"] == 1 << 16 and c["type"] in ("int4", "int2")]
+    usual = [c for c in cases if c["message"] == 1 << 16 and c["type"] in ("int4", "int2", "int1")]
     slowest = min(min(c["encode_m_per_s"], c["decode_m_per_s"]) for c in usual)
     rows = [
         [
@@ -71,7 +77,7 @@ def main() -> int:
         ]
         for c in cases
     ]
-    target = _bench.Target("int4 and int2, M/s", slowest, "at least", TARGET)
+    target = _bench.Target("int4, int2 and int1, M/s", slowest, "at least", TARGET)
     return _bench.finish("value_types", arguments, {"cases": cases}, HEADINGS, rows, [target])
 
 

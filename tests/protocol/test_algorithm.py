@@ -162,13 +162,14 @@ def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype)
     assert np.abs(residual).max() > 0
 
 
+@pytest.mark.parametrize("wire_dtype", [WireDtype.INT4, WireDtype.INT1])
 @pytest.mark.parametrize("policy", POLICY_SIZES)
 def test_server_feeds_back_its_quantization_error_under_every_memory_policy(
-    policy: str, monkeypatch: pytest.MonkeyPatch
+    policy: str, wire_dtype: WireDtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The cluster's bookkeeping does not model the rounding of merges that are staged in bfloat16.
     monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
-    settings = {"aggregation": Aggregation.MEAN, "density": 0.5, "wire_dtype": WireDtype.INT4}
+    settings = {"aggregation": Aggregation.MEAN, "density": 0.5, "wire_dtype": wire_dtype}
     run = make_cluster(3, sizes=POLICY_SIZES[policy], **settings)
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 3)
     assert run.machine.aggregator is not None

@@ -123,6 +123,17 @@ def test_slow_link_gets_int1_and_many_small_rounds() -> None:
     assert link.sweep_s < 1.25 * 10
 
 
+def test_first_decision_on_a_slow_link_skips_int2() -> None:
+    link = Link(dimension=100_000_000, rate=2.5e6)
+    link.run(30)
+    assert "wire dtype int1" in link.log[0][1]
+
+
+def test_link_that_needs_a_few_steps_for_the_model_gets_int2() -> None:
+    link = Link(dimension=10_000_000)  # 10 steps in int4, 5 steps in int2
+    assert link.run(120).wire_dtype is WireDtype.INT2
+
+
 def test_very_large_model_with_long_steps_gets_small_non_empty_rounds() -> None:
     """The worker copies an eighth of the model per step. This overhead must not make the rounds larger."""
     link = Link(dimension=1 << 30, rate=12.5e6, step_s=20.0, overhead_s=0.1)
