@@ -28,9 +28,10 @@ Bytes = NDArray[np.uint8]
 Headers = NDArray[np.uint16]
 """The bfloat16 bit patterns of the groups' scales. In int2 and int1, the sign bit marks a rotated group."""
 
-_VALUES_PER_PASS: Final = 1 << 16
+_VALUES_PER_PASS: Final = 1 << 15
 """Number of values that NumPy processes at a time, so that intermediate results stay in the CPU cache."""
 _HADAMARD_16: Final = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]], np.float32)] * 4)
+_SIGNS: Final = fmt.SIGNS.astype(np.float32)
 
 _kernels: ModuleType | None = None
 
@@ -98,15 +99,21 @@ class PackedCodec:
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
             if not _kernels.encode(values[:done].reshape(groups, self.group_size), self.bits, headers, rows):
                 require_finite(values, OUTGOING_VALUES_LABEL)
-        for start, stop in self._passes(done, values.size):
-            block = values[start:stop].reshape(-1, min(self.group_size, stop - start))
+        for start in range(done, values.size, _VALUES_PER_PASS):
+            block = values[start : start + _VALUES_PER_PASS]
+            if padding := -block.size % self.group_size:
+                block = np.concatenate((block, np.zeros(padding, np.float32)))
+            block = block.reshape(-1, self.group_size)
             # Non-negative floats sort like their bit patterns, and the integer maximum is twice as fast.
             peaks = np.maximum.reduce(np.abs(block).view(np.int32), axis=1).view(np.float32)
             if not np.maximum.reduce(peaks) < np.inf:
                 require_finite(values, OUTGOING_VALUES_LABEL)
             first = start // self.group_size
-            headers[first : first + len(block)], codes = self._quantize(block, peaks)
-            packed[self._byte_range(start, stop)] = self._pack(codes.reshape(-1))
+            headers[first : first + len(block)], codes = self._quantize(block, peaks, padding)
+            words = codes.reshape(-1).view(self._packing_multiplier.dtype)
+            words *= self._packing_multiplier
+            target = packed[first * self._group_bytes :][: words.size]
+            target[:] = words.view(np.uint8)[self._codes_per_byte - 1 :: self._codes_per_byte][: target.size]
         return payload.tobytes()
 
     def decode(self, payload: Payload, out: Floats) -> None:
@@ -157,25 +164,33 @@ class PackedCodec:
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
             target = out[:done].reshape(groups, self.group_size)
             _kernels.decode(headers, rows, self.levels_by_byte, target, factor)
-        for start, stop in self._passes(done, out.size):
-            levels = self._table.take(packed[self._byte_range(start, stop)]).view(np.float32)
-            block = levels[: stop - start].reshape(-1, min(self.group_size, stop - start))
-            block_headers = headers[start // self.group_size :][: len(block)]
-            if block.shape[1] == fmt.GROUP_SIZE and (rotated := np.flatnonzero(block_headers >= fmt.ROTATED)).size:
-                # Adding zero turns -0 into 0, which integer arithmetic would give.
-                block[rotated] = _hadamard(block[rotated]) * (fmt.SIGNS / np.float32(fmt.HADAMARD_NORM)) + np.float32(0)
-            target = out[start:stop].reshape(block.shape)
-            np.multiply(block, self._scales(block_headers)[:, np.newaxis], out=target if factor is None else block)
+        for start in range(done, out.size, _VALUES_PER_PASS):
+            target = out[start : start + _VALUES_PER_PASS]
+            first, groups = start // self.group_size, ceil_div(target.size, self.group_size)
+            block_headers = headers[first : first + groups]
+            code_bytes = packed[first * self._group_bytes : (first + groups) * self._group_bytes]
+            is_in_place = factor is None and target.size % self.group_size == 0
+            levels = target if is_in_place else np.zeros(groups * self.group_size, np.float32)
+            # Every byte is in the table; the default mode would copy the output.
+            entries = levels[: code_bytes.size * self._codes_per_byte].view(self._table.dtype)
+            self._table.take(code_bytes, out=entries, mode="clip")
+            block = levels.reshape(groups, self.group_size)
+            if self.bits < 4:
+                _rotate_back(block, np.flatnonzero(block_headers[: target.size // self.group_size] >= fmt.ROTATED))
+            block *= self._scales(block_headers)[:, np.newaxis]
             if factor is not None:
-                block *= factor
-                target += block
+                levels *= factor
+                target += levels[: target.size]
+            elif not is_in_place:
+                target[:] = levels[: target.size]
 
-    def _quantize(self, groups: Floats, peaks: Floats) -> tuple[NDArray[np.uint32], Bytes]:
+    def _quantize(self, groups: Floats, peaks: Floats, padding: int) -> tuple[NDArray[np.uint32], Bytes]:
         """Return the header of each row of `groups` and the code of each value.
 
         Args:
-            groups: Finite values of shape (number of groups, group size), or a single shorter group.
+            groups: Finite values of shape (number of groups, group size).
             peaks: The largest magnitude in each row.
+            padding: Number of zeros at the end of the last row that are not sent.
         """
         raise NotImplementedError
 
@@ -184,25 +199,8 @@ class PackedCodec:
         split = 2 * ceil_div(count, self.group_size)
         return payload[:split].view("<u2"), payload[split:]
 
-    def _passes(self, start: int, count: int) -> list[tuple[int, int]]:
-        """Return the ranges in which NumPy processes the values from `start` on. A short last group has its own."""
-        whole = count - count % self.group_size
-        passes = [(first, min(first + _VALUES_PER_PASS, whole)) for first in range(start, whole, _VALUES_PER_PASS)]
-        return passes if whole == count else [*passes, (whole, count)]
-
-    def _byte_range(self, start: int, stop: int) -> slice:
-        return slice(start // self._codes_per_byte, ceil_div(stop, self._codes_per_byte))
-
-    def _pack(self, codes: Bytes) -> Bytes:
-        """Pack a 1-D array of codes into bytes. Unused bits hold the code of zero."""
-        if padding := -codes.size % self._codes_per_byte:
-            codes = np.append(codes, np.full(padding, 8 if self.bits == 4 else 0, np.uint8))
-        words = codes.view(self._packing_multiplier.dtype) * self._packing_multiplier
-        packed: Bytes = words.view(np.uint8)[self._codes_per_byte - 1 :: self._codes_per_byte]
-        return packed
-
     def _scales(self, headers: Headers) -> Floats:
-        return np.left_shift(headers & self._scale_mask, 16, dtype=np.uint32).view(np.float32)
+        return ((headers & self._scale_mask).astype(np.uint32) << 16).view(np.float32)
 
     def _validate(self, headers: Headers) -> int:
         """Raise if a header is invalid, and return the bit pattern of the largest scale."""
@@ -225,7 +223,7 @@ class Int4Codec(PackedCodec):
         levels = (0, *range(-7, 8))
         super().__init__(levels, group_size=fmt.INT4_GROUP_SIZE, max_level=7, max_header=max_header, scale_mask=0xFFFF)
 
-    def _quantize(self, groups: Floats, peaks: Floats) -> tuple[NDArray[np.uint32], Bytes]:
+    def _quantize(self, groups: Floats, peaks: Floats, padding: int) -> tuple[NDArray[np.uint32], Bytes]:
         np.maximum(peaks, fmt.MIN_PEAK, out=peaks)
         scaled = groups * (np.float32(7) / peaks)[:, np.newaxis]
         scaled += np.float32(8.5)  # Truncation then rounds to the codes 1 to 15.
@@ -253,18 +251,22 @@ class RotatingCodec(PackedCodec):
             scale_mask=fmt.ROTATED - 1,
         )
 
-    def _quantize(self, groups: Floats, peaks: Floats) -> tuple[NDArray[np.uint32], Bytes]:
+    def _quantize(self, groups: Floats, peaks: Floats, padding: int) -> tuple[NDArray[np.uint32], Bytes]:
         inverse_steps = np.float32(fmt.PEAK_INTEGER) / np.where(peaks < fmt.MIN_PEAK, np.float32(np.inf), peaks)
         integers = groups * inverse_steps[:, np.newaxis]
         np.rint(integers, out=integers)
         squares = np.einsum("ij,ij->i", integers, integers).astype(np.float64)
-        codes, products, energies = self._choose_codes(integers)
+        codes, products, energies = self._choose_codes(integers, padding)
         kept = products * products / energies
         flags = np.zeros(len(groups), np.uint32)
 
         poor = np.flatnonzero(kept < fmt.MIN_KEPT_FRACTION[self.bits] * squares)
-        if poor.size and groups.shape[1] == fmt.GROUP_SIZE:
-            new_codes, new_products, new_energies = self._choose_codes(_hadamard(integers[poor] * fmt.SIGNS))
+        if padding:
+            poor = poor[poor < len(groups) - 1]
+        if poor.size:
+            integers = integers[poor]
+            integers *= _SIGNS
+            new_codes, new_products, new_energies = self._choose_codes(_hadamard(integers), 0)
             new_products /= fmt.HADAMARD_NORM
             new_kept = new_products * new_products / new_energies
             is_better = new_kept > kept[poor]
@@ -279,16 +281,16 @@ class RotatingCodec(PackedCodec):
         scales = np.minimum(products / energies * gains * peaks / fmt.PEAK_INTEGER, fmt.MAX_SCALE)
         return (scales.astype(np.float32).view(np.uint32) + 0x8000) >> 16 | flags, codes
 
-    def _choose_codes(self, integers: Floats) -> tuple[Bytes, NDArray[np.float64], NDArray[np.float64]]:
+    def _choose_codes(self, integers: Floats, padding: int) -> tuple[Bytes, NDArray[np.float64], NDArray[np.float64]]:
         """Return the codes for rows of integers, and for each row the sums of level * integer and of level²."""
-        width = integers.shape[1]
         magnitudes = np.abs(integers)
         codes = np.less(integers, 0).view(np.uint8)
         products = np.einsum("ij->i", magnitudes).astype(np.float64)
-        energies = np.full(len(integers), width, np.float64)
+        energies = np.full(len(integers), fmt.GROUP_SIZE, np.float64)
+        energies[-1] -= padding
         if self.bits == 2:
             # For normally distributed values, 5/4 of the mean magnitude is the best threshold between the levels.
-            thresholds = (5 * products // (4 * width)).astype(np.float32)
+            thresholds = (5 * products // (4 * energies)).astype(np.float32)
             is_large = np.greater(magnitudes, thresholds[:, np.newaxis])
             codes += is_large.view(np.uint8) * np.uint8(2)
             large = is_large.astype(np.float32)
@@ -298,6 +300,16 @@ class RotatingCodec(PackedCodec):
 
 
 def _hadamard(rows: Floats) -> Floats:
-    """Multiply rows of 256 small integers by Sylvester's Hadamard matrix. The result is exact."""
-    product: Floats = _HADAMARD_16 @ rows.reshape(-1, 16, 16) @ _HADAMARD_16
-    return product.reshape(rows.shape)
+    """Multiply contiguous rows of 256 small integers by Sylvester's Hadamard matrix in place. The result is exact."""
+    squares = rows.reshape(-1, 16, 16)
+    np.matmul(_HADAMARD_16 @ squares, _HADAMARD_16, out=squares)
+    return rows
+
+
+def _rotate_back(levels: Floats, rows: NDArray[np.intp]) -> None:
+    """Undo the rotation of the given rows of `levels` in place."""
+    if rows.size:
+        rotated = _hadamard(levels[rows])
+        rotated *= _SIGNS / np.float32(fmt.HADAMARD_NORM)
+        rotated += np.float32(0)  # This turns -0 into 0, which integer arithmetic would give.
+        levels[rows] = rotated
