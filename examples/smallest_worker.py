@@ -22,7 +22,7 @@ import numpy as np
 
 from loscar_proto._generated import parameter_server_pb2 as pb
 
-MAX_CHUNK_SIZE = 1 << 18  # Limits the values in a message and the coordinates in a bucket.
+MAX_CHUNK_SIZE = 1 << 18  # Limits the values in a message of a snapshot.
 RECONNECT_REASONS = {"server-stopped", "stepped-down", "no-quorum", "lease-expired", "stream-closed"}
 TRANSIENT = {"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "UNKNOWN", "RESOURCE_EXHAUSTED"}
 INPUTS = 64
@@ -38,9 +38,16 @@ def ceil_div(a: int, b: int) -> int:
     return (a + b - 1) // b
 
 
-def bucket_size(selected: int) -> int:
+def bucket_size(selected: int, plan: pb.Plan) -> int:
     """Return the number of coordinates in a bucket: about a quarter of the selected ones, as a multiple of 512."""
-    return min(MAX_CHUNK_SIZE, max(1 << 14, ceil_div(selected, 2048) * 512))
+    return min(1 << (20 if plan.large_buckets else 18), max(1 << 14, ceil_div(selected, 2048) * 512))
+
+
+def digest_bytes(values: np.ndarray) -> bytes:
+    """Return the bytes with which a round's new values enter the digest. A large round sums blocks of them first."""
+    end = values.size // 1024 * 1024 if values.size > 1 << 16 else 0
+    sums: np.ndarray = values[:end].view(np.uint32).reshape(-1, 1024).sum(axis=1, dtype=np.uint32)
+    return sums.tobytes() + values[end:].tobytes()
 
 
 def train(x: np.ndarray, steps: int, random: np.random.Generator) -> None:
@@ -282,7 +289,7 @@ class Member:
         self.sent = self.x[self.indices] - self.anchor[self.indices]
         words = 2, plan.selection, self.config.seed, plan.round, self.x.size, plan.count
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
-        size = bucket_size(self.sent.size)
+        size = bucket_size(self.sent.size, plan)
         for bucket, start in enumerate(range(0, self.sent.size, size)):
             values = encode(self.sent[start : start + size], plan.wire_dtype)
             # Only the quantized value counts as sent. The error stays in x - anchor.
@@ -293,7 +300,7 @@ class Member:
             self.send(contribution=message)
 
     def on_aggregate_chunk(self, m: pb.AggregateChunk) -> None:
-        size = bucket_size(self.sent.size)
+        size = bucket_size(self.sent.size, self.plan)
         start = m.bucket * size
         remaining = min(size, self.sent.size - start) - m.offset
         if m.values:  # empty if the snapshot that is being received will cover this bucket
@@ -308,7 +315,7 @@ class Member:
         s, old = self.indices, self.anchor[self.indices]
         self.anchor[s] = old + self.average
         if self.caught_up:
-            self.digest = zlib.crc32(self.anchor[s].tobytes(), self.digest)
+            self.digest = zlib.crc32(digest_bytes(self.anchor[s]), self.digest)
             if self.digest != m.digest:
                 raise SystemExit(f"round {m.round}: the anchor differs from the global model")
             progress = self.x[s] - old - np.where(self.included, self.sent, 0)

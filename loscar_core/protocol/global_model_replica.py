@@ -2,7 +2,8 @@
 
 All replicas commit rounds with the same float32 operations in the same order, so they are bitwise equal. A chained
 CRC-32, the digest, verifies this at a cost proportional to the round's size. Each round extends the previous digest
-with its indices (only in top-k rounds), the new values of its coordinates, and the buffers if they changed.
+with its indices (only in top-k rounds), the new values of its coordinates, and the buffers if they changed. In a
+large round, it covers sums of the values' bit patterns, which take a fraction of the time of a CRC.
 """
 
 from __future__ import annotations
@@ -24,6 +25,12 @@ from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import Indexer, Indices, SelectionKind, as_indices
 
 Floats = NDArray[np.float32]
+
+MAX_UNSUMMED_DIGEST_VALUES = 1 << 16
+"""Size of the largest round whose values enter the digest individually."""
+
+DIGEST_BLOCK_SIZE = 1 << 10
+"""Number of values of a larger round that enter the digest as one sum."""
 
 
 def slice_indexer(indexer: Indexer, positions: slice) -> Indexer:
@@ -202,6 +209,11 @@ class GlobalModelReplica:
         digest = self.digest
         if plan.is_top_k:  # In other rounds, the selection's checksum already covers the indices.
             digest = crc32(as_bytes(as_indices(indexer).astype("<i8", copy=False)), digest)
+        if values.size > MAX_UNSUMMED_DIGEST_VALUES:
+            end = values.size - values.size % DIGEST_BLOCK_SIZE
+            blocks = values[:end].view(np.uint32).reshape(-1, DIGEST_BLOCK_SIZE)
+            digest = crc32(as_bytes(np.add.reduce(blocks, axis=1, dtype=np.uint32)), digest)
+            values = values[end:]
         digest = crc32(as_bytes(values), digest)
         return digest if buffers is None else crc32(as_bytes(buffers), digest)
 

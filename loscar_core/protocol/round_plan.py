@@ -85,6 +85,7 @@ class RoundPlan:
         selection: How its coordinates are selected.
         count: Number of selected coordinates, per worker in a top-k round. It is 0 for `RoundKind.END`.
         wire_dtype: Dtype in which its values are sent.
+        large_buckets: Whether its buckets of parameters may be `LARGE_BUCKET_FACTOR` times as large as usual.
     """
 
     round: int
@@ -92,6 +93,7 @@ class RoundPlan:
     selection: SelectionKind
     count: int
     wire_dtype: WireDtype
+    large_buckets: bool = False
 
     def __hash__(self) -> int:
         return hash((self.round, self.count))  # The other fields rarely differ, and hashing enums is slow.
@@ -99,7 +101,8 @@ class RoundPlan:
     def equals_except_round(self, other: RoundPlan) -> bool:
         """Return whether the two plans are equal apart from their round numbers."""
         same_kind = self.kind is other.kind and self.selection is other.selection
-        return same_kind and self.count == other.count and self.wire_dtype is other.wire_dtype
+        same_format = self.wire_dtype is other.wire_dtype and self.large_buckets == other.large_buckets
+        return same_kind and same_format and self.count == other.count
 
     @property
     def is_top_k(self) -> bool:
@@ -149,7 +152,7 @@ def _cached_buckets(
 ) -> tuple[Bucket, ...]:
     if plan.is_top_k:
         return make_buckets(num_parameters, buffer_size, sizes, sizes.top_k_bucket_size)
-    return make_buckets(plan.size(seed, num_parameters), buffer_size, sizes)
+    return make_buckets(plan.size(seed, num_parameters), buffer_size, sizes, large=plan.large_buckets)
 
 
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> SelectionKind:

@@ -23,7 +23,7 @@ from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "ff6c216c",
+    "messages": "2dd49965",
     "values": "b808e5b1",
     "indices": "fb9d4a83",
     "selections": "734574ae",

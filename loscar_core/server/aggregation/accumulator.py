@@ -1,20 +1,31 @@
 """Collects the contributions to one open round on the server, and aggregates them bucket by bucket.
 
 A bucket's weights depend on all of its contributions, so these are stored until it is closed (aggregated). They are
-then added in slot order, which makes the result independent of the order of arrival. The round's results stay in arrays
-of the selection's size; the global model changes only when the round is committed.
+then added in slot order, which makes the result independent of the order of arrival. The global model and the residual
+change only when the round is committed. The server then adds the encoded aggregate to its model, as the workers do.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from loscar_core.compression.checksum import crc32
-from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode_view, value_count
+from loscar_core.compression.dtypes import (
+    QUANTIZATION_BLOCK_SIZE,
+    Payload,
+    WireDtype,
+    decode,
+    decode_add,
+    encode_and_subtract,
+    encode_view,
+    payload_norms,
+    validate_payload,
+    value_count,
+)
 from loscar_core.errors import MalformedMessageError, RoundMismatchError, SelectionMismatchError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
@@ -29,8 +40,8 @@ from loscar_core.protocol.model_buffers import (
 )
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.selection.selectors import Indexer
-from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate, block_norms
+from loscar_core.selection.selectors import Indexer, indexer_size
+from loscar_core.server.aggregation.update_rule import BucketWeights, EncodedUpdate, aggregate, block_norms
 from loscar_core.server.config import ServerLimits
 
 WeightFn = Callable[[Bucket, Mapping[int, float]], BucketWeights]
@@ -42,12 +53,21 @@ ALL_ZERO_BUCKET_CRC = -1
 
 @dataclass(slots=True)
 class _PartialUpload:
-    """One worker's update for a bucket (a range of the round's values), while its chunks are arriving."""
+    """One worker's update for a bucket (a range of the round's values), while its chunks are arriving.
 
-    values: Floats
+    Attributes:
+        filled: Number of values that have arrived.
+        crc: CRC of their payloads.
+        values: Array of the bucket's size for the decoded values, or None if the chunks are kept encoded.
+        chunks: The encoded chunks with their numbers of values.
+        norms: `block_norms` of each encoded chunk.
+    """
+
     filled: int = 0
     crc: int = 0
-    payloads: list[tuple[Payload, int]] = field(default_factory=list)  # Encoded chunks with their numbers of values.
+    values: Floats | None = None
+    chunks: list[tuple[Payload, int]] = field(default_factory=list)
+    norms: list[Floats] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -59,10 +79,10 @@ class BucketSum:
     Attributes:
         bucket: The bucket.
         wire_dtype: Wire dtype of its values; always float32 for a bucket of buffers.
-        keeps_encoded: Whether waiting contributions are stored in their wire dtype to save memory.
+        keeps_encoded: Whether waiting contributions are stored in their wire dtype.
         incoming: Contributions whose chunks are still arriving.
         decoded: Complete contributions that are stored as float32.
-        encoded: Complete contributions that are stored as (payload, number of values) chunks.
+        encoded: Complete contributions that are stored in their wire dtype.
         received: CRC of each complete contribution, or `ALL_ZERO_BUCKET_CRC`.
         norms: `block_norms` of each complete contribution that has parameter values.
         weights: Weights of the contributions; None while the bucket is open.
@@ -74,60 +94,66 @@ class BucketSum:
     keeps_encoded: bool
     incoming: dict[int, _PartialUpload] = field(default_factory=dict)
     decoded: dict[int, Floats] = field(default_factory=dict)
-    encoded: dict[int, list[tuple[Payload, int]]] = field(default_factory=dict)
+    encoded: dict[int, EncodedUpdate] = field(default_factory=dict)
     received: dict[int, int] = field(default_factory=dict)
     norms: dict[int, Floats] = field(default_factory=dict)
     weights: BucketWeights | None = None
     aggregate_chunks: list[AggregateChunk] | None = None
 
-    def add_chunk(self, slot: int, message: Contribution, num_members: int) -> bool:
-        """Append the next chunk of a worker's update for this range of values, and return whether it is now
-        complete.
-        """
-        bucket, upload = self.bucket, self.incoming.get(slot)
-        filled = upload.filled if upload else 0
-        if message.offset != filled:
+    def add_chunk(self, slot: int, message: Contribution) -> bool:
+        """Append the next chunk of a worker's update for this bucket, and return whether the update is now complete."""
+        bucket, upload = self.bucket, self.incoming.get(slot) or _PartialUpload()
+        if message.offset != upload.filled:
             raise MalformedMessageError(
-                f"bucket {bucket.index}: expected a chunk at offset {filled}, got {message.offset}"
+                f"bucket {bucket.index}: expected a chunk at offset {upload.filled}, got {message.offset}"
             )
-        if not message.values and filled == 0:
+        if not message.values and upload.filled == 0:
             self.store(slot, ALL_ZERO_BUCKET_CRC, np.broadcast_to(np.float32(0), bucket.size))  # Allocates no memory.
             return True
-        crc = crc32(message.values, upload.crc if upload else 0)
-        count = _count_values(message.values, self.wire_dtype, bucket.size - filled)
-        if bucket.is_buffer:
-            values = from_bytes(message.values)
+        count = _count_values(message.values, self.wire_dtype, bucket.size - upload.filled)
+        is_last = upload.filled + count == bucket.size
+        # The norms of whole blocks are known per chunk. Other chunks are decoded, which also bounds the list of chunks.
+        if self.keeps_encoded and upload.values is None and (is_last or count % QUANTIZATION_BLOCK_SIZE == 0):
+            upload.norms.append(_validated_norms(message.values, self.wire_dtype, count))
+            upload.chunks.append((bytes(message.values), count))  # A view would keep the message alive.
+        else:
+            self._decode_chunk(upload, message.values, count)
+        upload.filled += count
+        upload.crc = crc32(message.values, upload.crc)
+        if not is_last:
+            self.incoming[slot] = upload
+            return False
+        self.incoming.pop(slot, None)
+        if upload.values is None:
+            self.received[slot] = upload.crc
+            self.encoded[slot] = EncodedUpdate(self.wire_dtype, upload.chunks)
+            self.norms[slot] = np.concatenate(upload.norms)
+        else:
+            self.store(slot, upload.crc, upload.values)
+        return True
+
+    def _decode_chunk(self, upload: _PartialUpload, payload: Payload, count: int) -> None:
+        """Validate a chunk of `count` values, and append it to `upload.values`, after any encoded chunks."""
+        if self.bucket.is_buffer:
+            values = from_bytes(payload)
             validate_buffer_changes(values)
         else:
-            values = decode(message.values, self.wire_dtype, count, MAX_MAGNITUDE)
-        if count < bucket.size:
-            if upload is None:
-                upload = self.incoming[slot] = _PartialUpload(np.empty(bucket.size, np.float32))
-            upload.values[filled : filled + count] = values
-            upload.filled += count
-            upload.crc = crc
-            if upload.filled < bucket.size:
-                # Unaligned chunks are not kept, or a peer could make this list very long.
-                if self.keeps_encoded and count % bucket.alignment == 0:
-                    upload.payloads.append((bytes(message.values), count))  # A view would keep the message alive.
-                return False
-            values = upload.values
-        self.incoming.pop(slot, None)
-        self.store(slot, crc, values)
-        is_last = len(self.received) == num_members
-        if self.keeps_encoded and len(self.decoded) > 1 and not is_last:
-            payloads = [*(upload.payloads if upload else ()), (bytes(message.values), count)]
-            if sum(length for _, length in payloads) == bucket.size:
-                self.encoded[slot] = payloads
-                del self.decoded[slot]
-        return True
+            values = decode(payload, self.wire_dtype, count, MAX_MAGNITUDE)
+        if count == self.bucket.size:
+            upload.values = values
+            return
+        if upload.values is None:
+            upload.values = np.empty(self.bucket.size, np.float32)
+            upload.values[: upload.filled] = 0
+            EncodedUpdate(self.wire_dtype, upload.chunks).add_to(upload.values)
+        upload.values[upload.filled : upload.filled + count] = values
 
     def store(self, slot: int, crc: int, values: Floats) -> None:
         """Keep the complete update of the worker with index `slot` until this range of values has been averaged."""
         self.received[slot] = crc
         self.decoded[slot] = values
         if crc != ALL_ZERO_BUCKET_CRC and not self.bucket.is_buffer:
-            self.norms[slot] = block_norms(values)
+            self.norms[slot] = block_norms(values, self.wire_dtype)
 
     def check_resent_chunk(self, slot: int, message: Contribution) -> None:
         """Check that an update which a worker sends a second time has the same bytes as the first time.
@@ -140,7 +166,7 @@ class BucketSum:
             return
         resent = self.incoming.get(slot)
         if resent is None or message.offset == 0:
-            resent = self.incoming[slot] = _PartialUpload(np.empty(0, np.float32))
+            resent = self.incoming[slot] = _PartialUpload()
         resent.filled += _count_values(message.values, self.wire_dtype, self.bucket.size - message.offset)
         resent.crc = crc32(message.values, resent.crc)
         if resent.filled >= self.bucket.size:
@@ -150,20 +176,15 @@ class BucketSum:
 
     def update_rms_by_worker_slot(self) -> dict[int, float]:
         """Return the root mean square of each complete update by worker index; 0 if it has no parameter values."""
-        root_size = math.sqrt(self.bucket.size)
-        return {
-            slot: math.hypot(*self.norms[slot].tolist()) / root_size if slot in self.norms else 0.0
-            for slot in sorted(self.received)
-        }
+        squares = {slot: np.square(norms, dtype=np.float64).sum() for slot, norms in self.norms.items()}
+        return {slot: math.sqrt(squares.get(slot, 0.0) / self.bucket.size) for slot in sorted(self.received)}
 
-    def iter_updates(self) -> Iterator[Floats]:
-        """Yield the complete updates in the order of the workers' indices, decoding one at a time."""
-        for slot in sorted(self.received):
-            if slot in self.encoded:
-                chunks = self.encoded[slot]
-                yield np.concatenate([decode(payload, self.wire_dtype, count) for payload, count in chunks])
-            else:
-                yield self.decoded[slot]
+    def aggregate(self, out: Floats) -> None:
+        """Combine the complete updates in the order of the workers' indices, and write the result into `out`."""
+        assert self.weights is not None
+        slots = sorted(self.received)
+        updates = [self.encoded[slot] if slot in self.encoded else self.decoded[slot] for slot in slots]
+        aggregate(self.weights, updates, self.bucket.size, [self.norms.get(slot) for slot in slots], out)
 
     def close(self, aggregate_chunks: list[AggregateChunk]) -> None:
         """Store the encoded average of the workers' updates, and free the individual updates."""
@@ -204,16 +225,16 @@ class RoundAccumulator:
     Args:
         plan: The round's number, coordinate selection and wire dtype.
         seed: Seed of the run.
-        replica: The server's copy of the global model. Only `commit` changes it.
+        replica: The server's copy of the global model. Only `commit` changes it and the residual.
         residual: The server's error-feedback residual, float32 of shape (num_parameters,), or None if it has none.
         slots: Process ID of each worker that the round is opened for, by slot (the worker's index in the run).
         limits: The server's limits, which include the bucket sizes.
         weight_fn: Called when a bucket is closed, to get the weights of its contributions.
-        reusable_array: `new_values` of an earlier round. Reusing it avoids page faults that cost more than the sums.
+        reusable_array: `residual_storage` of an earlier round. Reusing it avoids page faults.
 
     Attributes:
-        new_values: The global model's values on the selection after the round. Valid for closed buckets.
-        new_residual: The residual on the selection after the round, or None without a residual.
+        residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
+            than the selection, and is None until it is needed.
         reopened: Whether the round was restarted with other members, which may be in the middle of an upload.
     """
 
@@ -234,11 +255,7 @@ class RoundAccumulator:
         self.indexer: Indexer = plan.indexer(seed, num_parameters)
         self.checksum = plan.checksum(seed, num_parameters, limits.sizes)
         self.buckets = plan.buckets(seed, num_parameters, replica.buffers.size, limits.sizes)
-        size = 0 if plan.is_top_k else plan.size(seed, num_parameters)
-        if reusable_array is None or reusable_array.size != size:
-            reusable_array = np.empty(size, np.float32)
-        self.new_values = reusable_array
-        self.new_residual = None if residual is None else np.empty(size, np.float32)
+        self.residual_storage = reusable_array
         self.reopened = False
         self._buffer_update = _BufferUpdate()
         # Decoded, the waiting contributions of 32 workers would take as much memory as the model.
@@ -246,7 +263,9 @@ class RoundAccumulator:
         self._sums: list[BucketSum] = []
         for bucket in self.buckets:
             wire_dtype = WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype
-            self._sums.append(BucketSum(bucket, wire_dtype, saves_memory and wire_dtype is not WireDtype.FLOAT32))
+            # Below a byte per value, decoding into the sum is also faster than storing and reading decoded values.
+            keeps_encoded = wire_dtype.itemsize < 1 or (saves_memory and wire_dtype is not WireDtype.FLOAT32)
+            self._sums.append(BucketSum(bucket, wire_dtype, keeps_encoded))
         self._num_open = len(self._sums)
         self._replica = replica
         self._residual = residual
@@ -255,7 +274,6 @@ class RoundAccumulator:
     def attach_error_feedback_residual(self, residual: Floats) -> None:
         """Use an error-feedback residual that was created after the round opened, but before anything was averaged."""
         self._residual = residual
-        self.new_residual = np.empty_like(self.new_values)
 
     @property
     def parameter_buckets(self) -> list[Bucket]:
@@ -380,7 +398,7 @@ class RoundAccumulator:
             return False  # The bucket was closed without this member, which will send the progress in a later round.
         if self.reopened and slot not in state.incoming and message.offset > 0:
             return False  # The first chunks were dropped when the round was reopened. The worker resends the bucket.
-        return state.add_chunk(slot, message, len(self.slots))
+        return state.add_chunk(slot, message)
 
     def aggregate_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
         """Average the workers' complete updates for a bucket (a range of values), and return the encoded result.
@@ -399,13 +417,15 @@ class RoundAccumulator:
         return chunks
 
     def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
-        """Apply the round atomically to the server's copy of the global model. All values must have been averaged.
+        """Apply the round atomically to the server's copy of the global model and to its residual.
+
+        All values must have been averaged.
 
         Args:
             term: Term of this server.
             roster: The process ID of the worker at each worker index, or None for an unused index.
         """
-        replica, values, buffers = self._replica, self.new_values, self.new_buffers
+        replica, values, buffers = self._replica, self._apply_aggregate(), self.new_buffers
         digest = replica.next_digest(self.plan, self.indexer, values, buffers)
         if replica.mutable_buffer_size is not None:
             replica.mutable_buffer_size = max(replica.mutable_buffer_size, self._buffer_update.changed_size)
@@ -413,34 +433,45 @@ class RoundAccumulator:
             term, self.plan, self.indexer, values, buffers, digest, self.contributor_bitmaps(), roster, self.members
         )
 
-    def _aggregate(self, state: BucketSum) -> Floats:
-        """Combine the workers' updates in `state` into the update of the global model, as a new array."""
-        assert state.weights is not None
-        norms = [state.norms.get(slot) for slot in sorted(state.received)]
-        return aggregate(state.weights, state.iter_updates(), state.bucket.size, norms)
+    def _apply_aggregate(self) -> Floats:
+        """Update the residual, and return the new values at `indexer`. Those of a range are computed in place."""
+        size = indexer_size(self.indexer)
+        values = self._replica.gather(self.plan, self.indexer, 0, size)
+        for bucket in self.parameter_buckets:
+            chunks = self._sums[bucket.index].aggregate_chunks
+            assert chunks is not None
+            targets = np.split(values[bucket.start : bucket.stop], [chunk.offset for chunk in chunks[1:]])
+            for chunk, target in zip(chunks, targets, strict=True):
+                decode_add(chunk.values, self.plan.wire_dtype, target)
+        if self._residual is not None and self.residual_storage is not None:
+            self._residual[self.indexer] = self.residual_storage[:size]
+        return values
+
+    def _aggregate(self, state: BucketSum, out: Floats) -> None:
+        """Write the update of the global model for the bucket of `state` into `out`."""
+        state.aggregate(out)
 
     def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
         """Average one range of parameters, and return the result as messages, quantized with error feedback.
 
-        The new parameter values and quantization errors are kept in `new_values` and `new_residual` until the
-        commit.
+        The update is computed in `residual_storage`, where encoding leaves its quantization error until the commit.
         """
         bucket, wire_dtype = state.bucket, state.wire_dtype
-        update = self._aggregate(state)
-        if self._residual is not None:
-            update += self._residual[slice_indexer(self.indexer, slice(bucket.start, bucket.stop))]
-        base = self._replica.gather(self.plan, self.indexer, bucket.start, bucket.stop)
-        chunks = []
-        for offset, length in chunk_ranges(bucket, int(message_bytes / wire_dtype.itemsize)):
-            exact = update[offset : offset + length]
-            payload = encode_view(exact, wire_dtype)
-            sent = decode(payload, wire_dtype, length)
-            positions = slice(bucket.start + offset, bucket.start + offset + length)
-            np.add(base[offset : offset + length], sent, out=self.new_values[positions])
-            if self.new_residual is not None:
-                np.subtract(exact, sent, out=self.new_residual[positions])
-            chunks.append(self._make_chunk(bucket, offset, payload, included))
-        return chunks
+        positions = slice(bucket.start, bucket.stop)
+        encode: Callable[[Floats, WireDtype], Payload]
+        if self._residual is None:
+            update, encode = np.empty(bucket.size, np.float32), encode_view
+            self._aggregate(state, update)
+        else:
+            if self.residual_storage is None or self.residual_storage.size != self.plan.count:
+                self.residual_storage = np.empty(self.plan.count, np.float32)
+            update, encode = self.residual_storage[positions], encode_and_subtract
+            self._aggregate(state, update)
+            update += self._residual[slice_indexer(self.indexer, positions)]
+        return [
+            self._make_chunk(bucket, offset, encode(update[offset : offset + length], wire_dtype), included)
+            for offset, length in chunk_ranges(bucket, int(message_bytes / wire_dtype.itemsize))
+        ]
 
     def _make_chunk(self, bucket: Bucket, offset: int, payload: Payload, included: bytes) -> AggregateChunk:
         return AggregateChunk(self.plan.round, bucket.index, offset, payload, included if offset == 0 else b"")
@@ -469,6 +500,16 @@ class RoundAccumulator:
             return None
         changes = [state.decoded[slot] for slot in changed]
         return average_buffers(changes, [weights[slot] for slot in changed], sum(weights.values()), current)
+
+
+def _validated_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> Floats:
+    """Return the `block_norms` of a payload of `count` values, or raise the error that decoding it would raise."""
+    if wire_dtype.itemsize >= 1:
+        return block_norms(decode(payload, wire_dtype, count, MAX_MAGNITUDE))
+    norms = payload_norms(payload, wire_dtype, count)
+    if norms.max() >= MAX_MAGNITUDE:  # No value exceeds the norm of its block.
+        validate_payload(payload, wire_dtype, count, MAX_MAGNITUDE)
+    return norms
 
 
 def _count_values(payload: Payload, wire_dtype: WireDtype, max_count: int) -> int:

@@ -51,8 +51,7 @@ class _ClosedBucket:
 class TopKAccumulator(RoundAccumulator):
     """Accumulates the workers' updates for a top-k round, in which each worker selects its own coordinates.
 
-    The attributes with the result (`indexer`, `new_values` and `new_residual`) are valid only after all values have
-    been averaged, because the changed coordinates are not known before.
+    `indexer` is valid only after all values have been averaged, because it depends on the workers' choices.
     """
 
     def __init__(self, plan: RoundPlan, *args: Any) -> None:
@@ -148,7 +147,7 @@ class TopKAccumulator(RoundAccumulator):
         for key in [key for key in self._uploads if key[0] == index]:
             del self._uploads[key]
         if self.is_complete:
-            self._concatenate_results()
+            self.indexer = np.concatenate([self._closed[bucket.index].indices for bucket in self.parameter_buckets])
         return chunks
 
     def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
@@ -181,11 +180,9 @@ class TopKAccumulator(RoundAccumulator):
         self._closed[bucket.index] = _ClosedBucket(union, values, None if self._residual is None else update - sent)
         return chunks
 
-    def _concatenate_results(self) -> None:
-        """Concatenate the results of all averaged coordinate ranges into the result of the whole round."""
-        closed = [self._closed[bucket.index] for bucket in self.parameter_buckets]
-        self.indexer = np.concatenate([result.indices for result in closed])
-        self.new_values = np.concatenate([result.values for result in closed])
+    def _apply_aggregate(self) -> Floats:
+        closed = [self._closed.pop(bucket.index) for bucket in self.parameter_buckets]
         if self._residual is not None:
-            self.new_residual = np.concatenate([result.residual for result in closed if result.residual is not None])
-        self._closed.clear()
+            for result in closed:
+                self._residual[result.indices] = result.residual
+        return np.concatenate([result.values for result in closed])

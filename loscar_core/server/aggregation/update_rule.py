@@ -31,7 +31,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
+from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, Payload, WireDtype, decode_add
 from loscar_core.protocol.global_model_replica import Floats
 
 UPDATE_NORM_EXPONENT = 4
@@ -81,19 +81,42 @@ class BucketWeights:
         return tuple(speed * scale for speed, scale in zip(self.speeds, self.scales, strict=True))
 
 
-def block_norms(values: Floats) -> Floats:
-    """Return the Euclidean norm of each block of 512 values, as ⌈n/512⌉ float32. The last block may be shorter."""
-    norms = _block_norms(values)
-    if np.isinf(norms).any():  # The squares of values above 1e19 overflow in float32.
-        return _block_norms(values.astype(np.float64)).astype(np.float32)
-    return norms
+@dataclass(frozen=True, slots=True)
+class EncodedUpdate:
+    """An update in its wire dtype, as consecutive valid chunks of (payload, number of values)."""
+
+    wire_dtype: WireDtype
+    chunks: Sequence[tuple[Payload, int]]
+
+    def add_to(self, total: Floats, weight: float = 1.0) -> None:
+        """Add `weight` times the decoded values to the start of `total`, a contiguous float32 array."""
+        start = 0
+        for payload, count in self.chunks:
+            decode_add(payload, self.wire_dtype, total[start : start + count], weight)
+            start += count
+
+
+def block_norms(values: Floats, wire_dtype: WireDtype = WireDtype.FLOAT32) -> Floats:
+    """Return the Euclidean norm of each block of 512 values, as ⌈n/512⌉ float32. The last block may be shorter.
+
+    If the values were decoded from a `wire_dtype` with less than a byte per value, the norms are computed in float64.
+    They then equal those of `payload_norms`, which does not decode the values.
+    """
+    if wire_dtype.itemsize >= 1:
+        norms = _block_norms(values)
+        if not np.isinf(norms).any():  # The squares of values above 1e19 overflow in float32.
+            return norms
+    return _block_norms(values.astype(np.float64)).astype(np.float32)
+
+
+def _split_into_blocks(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return views of the complete blocks of 512 values, one per row, and of the remaining values."""
+    end = values.size - values.size % QUANTIZATION_BLOCK_SIZE
+    return values[:end].reshape(-1, QUANTIZATION_BLOCK_SIZE), values[end:]
 
 
 def _block_norms(values: np.ndarray) -> Floats:
-    blocks = values[: values.size // QUANTIZATION_BLOCK_SIZE * QUANTIZATION_BLOCK_SIZE].reshape(
-        -1, QUANTIZATION_BLOCK_SIZE
-    )
-    rest = values[blocks.size :]
+    blocks, rest = _split_into_blocks(values)
     with np.errstate(over="ignore"):
         squares = np.einsum("ij,ij->i", blocks, blocks)
         # `dot` would call BLAS, and MKL rounds differently depending on the address of the array.
@@ -102,25 +125,32 @@ def _block_norms(values: np.ndarray) -> Floats:
 
 
 def aggregate(
-    weights: BucketWeights, updates: Iterable[Floats], size: int, known_norms: Sequence[Floats | None] | None = None
+    weights: BucketWeights,
+    updates: Iterable[Floats | EncodedUpdate],
+    size: int,
+    known_norms: Sequence[Floats | None] | None = None,
+    out: Floats | None = None,
 ) -> Floats:
     """Combine the workers' updates for one bucket (a range of values) by a speed-weighted, rescaled or a plain mean.
 
     Args:
         weights: Weights of the updates.
-        updates: One float32 array of shape (size,) per entry of `weights.scales`. The arrays are not changed.
+        updates: One float32 array of shape (size,) or encoded update per entry of `weights.scales`. None is changed.
         size: Number of values in the bucket.
         known_norms: `block_norms` of each update where the caller has computed them already, and otherwise None.
+            An encoded update needs them.
+        out: Contiguous float32 array of shape (size,) that receives the result, or None to allocate one.
 
     Returns:
-        The update of the global model, a new float32 array of shape (size,).
+        The update of the global model, a float32 array of shape (size,).
 
     Example:
         >>> weights = BucketWeights(scales=(1.0, 1.0), total_weight=2)
         >>> aggregate(weights, [np.float32([2, 0]), np.float32([0, 4])], 2).tolist()
         [1.0, 2.0]
     """
-    total = np.zeros(size, np.float32)
+    total = np.empty(size, np.float32) if out is None else out
+    total.fill(0)
     if weights.speeds is None:
         for scale, update in zip(weights.scales, updates, strict=True):
             _accumulate(total, scale, update)
@@ -133,6 +163,7 @@ def aggregate(
         if not speed * scale > 0:
             continue
         if norms is None:
+            assert isinstance(update, np.ndarray)
             norms = block_norms(update)
         if norms.any():
             _accumulate(total, scale * speed**0.5, update)
@@ -151,14 +182,20 @@ def aggregate(
         disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
         max_extrapolation = np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR)
         factors *= np.minimum(disagreement**weights.extrapolation_exponent, max_extrapolation)
-    total *= np.repeat(factors.astype(np.float32), QUANTIZATION_BLOCK_SIZE)[:size]
+    blocks, rest = _split_into_blocks(total)
+    blocks *= factors[: len(blocks), np.newaxis].astype(np.float32)
+    rest *= np.float32(factors[-1])
     return total
 
 
-def _accumulate(total: Floats, weight: float, update: Floats) -> None:
-    if weight == 1:
+def _accumulate(total: Floats, weight: float, update: Floats | EncodedUpdate) -> None:
+    if weight == 0:
+        return
+    if isinstance(update, EncodedUpdate):
+        update.add_to(total, weight)
+    elif weight == 1:
         total += update
-    elif weight:
+    else:
         total += np.float32(weight) * update
 
 

@@ -23,7 +23,7 @@ from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
+from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind, indexer_size
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.membership.member import Member
@@ -214,17 +214,18 @@ class _AsyncAccumulator(RoundAccumulator):
     def __init__(self, plan: RoundPlan, sync: SyncAggregator, replica: GlobalModelReplica, member: Member) -> None:
         slots = {member.slot: member.incarnation}
         super().__init__(plan, sync.config.seed, replica, None, slots, sync.limits, sync.make_weight_fn(plan, [member]))
-        self.progress = np.zeros_like(self.new_values)
+        self.progress = np.zeros(indexer_size(self.indexer), np.float32)
         """The worker's weighted update, filled in as its ranges of values are processed."""
         self._sync = sync
 
-    def _aggregate(self, state: BucketSum) -> Floats:
-        """Return the global model, including the slow worker's new update, minus that worker's copy, for one range."""
+    def _aggregate(self, state: BucketSum, out: Floats) -> None:
+        """Write the global model, including the slow worker's new update, minus that worker's copy, into `out`."""
         bucket, sync = state.bucket, self._sync
         span = slice(bucket.start, bucket.stop)
         indexer = slice_indexer(self.indexer, span)
-        self.progress[span] = super()._aggregate(state)
-        return sync.values_with_error_feedback(indexer) + self.progress[span] - self._replica.vector[indexer]
+        state.aggregate(self.progress[span])
+        np.add(sync.values_with_error_feedback(indexer), self.progress[span], out=out)
+        out -= self._replica.vector[indexer]
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
         """Return the global model's buffers in one range, or None if they equal the slow worker's values `known`."""

@@ -90,7 +90,6 @@ class SyncAggregator(Aggregator):
         self._quorum = quorum
         merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
         self.weighting = ContributionWeighting(config, limits.divergence_factor, replica.vector.size, merge_precision)
-        self._spare_values: Floats | None = None  # The last round's array, which the next round reuses.
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._sent_since_full_sync = 0  # Values that each worker has sent since the last full sync.
         self._copies: list[list[tuple[Floats, Floats]]] = []  # (source, copy) pairs of each copy in progress.
@@ -118,6 +117,8 @@ class SyncAggregator(Aggregator):
         plan = plan_round(
             self.config, num_parameters, sizes, round_, self.tuner.count, self.tuner.wire_dtype, stopping=stopping
         )
+        if plan.kind.is_regular and self.tuner.large_buckets:
+            plan = replace(plan, large_buckets=True)
         if plan.kind.is_regular and plan.count < num_parameters:
             full_sync = make_full_sync_plan(plan, num_parameters, sizes)
             return full_sync if self._may_sync_fully(full_sync.count, num_parameters) else plan
@@ -154,14 +155,13 @@ class SyncAggregator(Aggregator):
             {member.slot: member.incarnation for member in active},
             self.limits,
             self.make_weight_fn(plan, active),
-            self._spare_values,
+            None if self.open_round is None else self.open_round.residual_storage,
         )
         accumulator.reopened = reopened
         if not reopened:
             self.weighting.on_round_opened(
                 plan, [*(member.name for member in self.members.workers()), *self.disconnected.names()]
             )
-        self._spare_values = None
         self._quorum.on_round_opened({member.slot: member for member in active})
         self.set_open_round(accumulator, now)
         first_opened_s = self.barrier.timing.first_opened_s if reopened and self.barrier is not None else now
@@ -249,6 +249,7 @@ class SyncAggregator(Aggregator):
             return False
         if message.bucket == 0 and message.offset == 0:
             member.stats.record_steps(message)
+            member.stats.speed.on_upload_started(now)
             self.weighting.work.on_contribution(
                 member.name,
                 member.incarnation,
@@ -256,11 +257,14 @@ class SyncAggregator(Aggregator):
                 update_steps=message.update_steps,
                 is_straggler=member.straggler_aggregator is not None,
             )
+        else:
+            member.stats.speed.on_upload_continued(len(message.values))
         if not accumulator.add(member.slot, message):
             return False
         if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 member.stats.record_latency(max(0.0, now - aggregator.pause_end_s))
+                member.stats.speed.on_upload_finished(now)
             member.stats.count_contribution()
         if self.barrier is not None:
             self.barrier.on_bucket_received(member, message.bucket, now)
@@ -324,12 +328,9 @@ class SyncAggregator(Aggregator):
         accumulator = self.open_round
         assert accumulator is not None
         assert self.barrier is not None
-        plan, indexer = accumulator.plan, accumulator.indexer
+        plan = accumulator.plan
         accumulator.commit(term, self.members.roster)
-        self._spare_values = accumulator.new_values  # The replica has copied these values.
-        if self.residual is not None and accumulator.new_residual is not None:
-            self.residual[indexer] = accumulator.new_residual
-        self._update_copies(indexer)
+        self._update_copies(accumulator.indexer)
         is_full_sync = plan.selection is SelectionKind.ALL or plan.kind is RoundKind.FULL_SYNC
         self._sent_since_full_sync = 0 if is_full_sync else self._sent_since_full_sync + plan.count
         complete_slots = accumulator.fully_contributed_slots()

@@ -132,6 +132,7 @@ def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
         selection=plan.selection.selector.code,
         count=plan.count,
         wire_dtype=plan.wire_dtype.value,
+        large_buckets=plan.large_buckets,
     )
 
 
@@ -147,6 +148,7 @@ def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
         selection_from_pb(message.selection),
         check_at_most(message.count, "number of coordinates", MAX_NUM_PARAMETERS),
         wire_dtype,
+        message.large_buckets,
     )
 
 

@@ -25,7 +25,7 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices, as_indices
-from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
+from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate, block_norms
 
 Float64Array = NDArray[np.float64]
 
@@ -217,7 +217,9 @@ class Accountant:
         buckets = update.plan.buckets(self._seed, self._num_parameters, sizes=self._sizes)
         for bucket, weights in zip(buckets, update.weights, strict=False):  # The last weights are those of the buffers.
             positions = slice(bucket.start, bucket.stop)
-            content.residual[indices[positions]] += aggregate(weights, [contribution.sent[positions]], bucket.size)
+            sent = contribution.sent[positions]
+            norms = [block_norms(sent, update.plan.wire_dtype)]
+            content.residual[indices[positions]] += aggregate(weights, [sent], bucket.size, norms)
         return contribution
 
     def commit_round(self, content: StateContent, committed: CommittedRound) -> Indices:
@@ -257,7 +259,8 @@ class Accountant:
             ):
                 update[slice(None) if top_k_indices is None else np.searchsorted(indices, top_k_indices)] = values
                 content.add(content.in_model, contribution, indices if top_k_indices is None else top_k_indices, values)
-            mean = aggregate(committed.weights[index], updates, indices.size) + content.residual[indices]
+            norms = None if plan.is_top_k else [block_norms(update, plan.wire_dtype) for update in updates]
+            mean = aggregate(committed.weights[index], updates, indices.size, norms) + content.residual[indices]
             decoded = self._rounded(mean, bucket, plan.wire_dtype)
             content.vector[indices] += decoded
             content.residual[indices] = mean - decoded

@@ -253,3 +253,27 @@ def test_tuner_on_a_new_server_resumes_from_the_last_plan() -> None:
     assert last.kind is RoundKind.TRAIN
     resumed = AutoTuner(link.config, link.dimension, TransferSizes(), last)
     assert (resumed.count, resumed.wire_dtype) == (count, dtype)
+
+
+def _speed_of_link(bytes_per_s: float) -> WorkerSpeedEstimator:
+    """Return the estimates for a worker that has uploaded four contributions. A busy CPU delayed two of them."""
+    speed = WorkerSpeedEstimator()
+    for delay_s in (0.0, 1.0, 0.0, 1.0):
+        speed.on_upload_started(10.0)
+        speed.on_upload_continued(1_000_000)
+        speed.on_upload_finished(10.0 + 1_000_000 / bytes_per_s + delay_s)
+    return speed
+
+
+@pytest.mark.parametrize(
+    ("num_parameters", "rates", "expected"),
+    [(124_000_000, (1e8, 1e9), True), (124_000_000, (2.5e7, 1e9), False), (8_000_000, (1e9,), False)],
+)
+def test_buckets_are_large_only_in_large_rounds_on_fast_links(
+    num_parameters: int, rates: tuple[float, ...], expected: bool
+) -> None:
+    link = Link(dimension=num_parameters, config=RunConfig(wire_dtype=WireDtype.INT2, density=1 / 32))
+    tuner = link.run(5)
+    assert not tuner.large_buckets, "no upload has been measured"
+    tuner.autotune([_speed_of_link(rate) for rate in rates], link.now)
+    assert tuner.large_buckets is expected
