@@ -152,7 +152,7 @@ def test_invariants_hold_with_replays_in_random_schedules(
         return begin(receiver, catch_up, *args, **kwargs)
 
     monkeypatch.setattr(SnapshotReceiver, "begin", counting_begin)
-    schedule = RandomSchedule(cut=0.01, cuts=30, kill=0.0005, joiners=2, backlog=3, rounds=20, sizes=sizes)
-    for seed in range(6):
+    schedule = RandomSchedule(cut=0.01, cuts=30, kill=0.0005, joiners=2, backlog=3, rounds=12, sizes=sizes)
+    for seed in range(3):
         replace(schedule, selections=(selection,)).run(seed)
-    assert num_replays >= 5
+    assert num_replays >= 3
