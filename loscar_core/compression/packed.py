@@ -127,7 +127,8 @@ class PackedCodec:
         """Return the payload of the values [start, stop) of a payload of `count` values, cut between groups."""
         headers, packed = self._split(np.frombuffer(payload, np.uint8), count)
         groups = slice(start // self.group_size, ceil_div(stop, self.group_size))
-        return headers[groups].tobytes() + packed[self._byte_range(start, stop)].tobytes()
+        codes = slice(start // self._codes_per_byte, ceil_div(stop, self._codes_per_byte))
+        return headers[groups].tobytes() + packed[codes].tobytes()
 
     def magnitude_bound(self, payload: Payload, count: int) -> float:
         """Validate a payload of `count` values, and return an upper bound of their magnitudes."""
