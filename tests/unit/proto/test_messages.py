@@ -99,6 +99,8 @@ def configs() -> st.SearchStrategy[RunConfig]:
             values["local_steps"] = 1
         if values["shard"].index:
             values.update(rounds=None, duration_s=None, max_steps=None)
+        if values["split_work"] or values["steps"] is not None:
+            values["max_steps"] = None
         return RunConfig(**values)
 
     positive = st.floats(1e-6, 1e9)
@@ -112,6 +114,7 @@ def configs() -> st.SearchStrategy[RunConfig]:
         "name": st.text("a b-ö", max_size=20),
         "rounds": st.none() | st.integers(1, 1 << 60),
         "max_steps": st.none() | st.integers(1, 1 << 60),
+        "steps": st.none() | st.integers(1, 1 << 60),
     }
     return st.fixed_dictionaries(fields_of(RunConfig, special)).map(valid)
 
