@@ -38,7 +38,7 @@ from loscar_core.selection.selectors import (
 HISTORY_ROUNDS = 256
 """Number of committed rounds whose plans and digests are kept, so that a short absence needs no full snapshot."""
 
-MAX_COPY_FRACTION_PER_STEP = 1 / 8
+MAX_COPY_FRACTION_PER_STEP = 1 / 6
 """Maximum fraction of a large model that a worker prefetches between two steps, for the rounds of the next step."""
 
 

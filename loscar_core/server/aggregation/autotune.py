@@ -65,11 +65,17 @@ The value is far from integers and simple fractions. Otherwise a worker that is 
 coordinates in every sweep.
 """
 
+PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL = 1.05
+"""Tolerance of the time between rounds of such a model. Rounds that outpace the workers' copies would be empty."""
+
 MEMORY_SAVING_SWEEP_LENGTH = 128
 """Sweep length that a very large model aims for if time allows, because each process holds a few rounds in memory."""
 
 MAX_OVERHEAD_FRACTION = 0.1
 """Fraction of the median worker's training time that synchronization may take, unless sweeps would get too long."""
+
+MAX_OVERHEAD_FRACTION_LARGE_MODEL = 0.15
+"""That fraction for a large model, whose sweeps take many steps anyway, so that delaying them costs more."""
 
 INITIAL_ROUND_BYTES = 1 << 20
 """Payload size of the first rounds, before the links are measured. Small models start with smaller rounds."""
@@ -337,7 +343,8 @@ class AutoTuner:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
             interval_s = max(min_interval_s, min_sweep_s * self.count / self._num_parameters)
-            self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes)
+            margin = PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL if is_prefetch_limited else math.sqrt(HYSTERESIS_FACTOR)
+            self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes, margin=margin)
 
         if self.round_bytes != measured_bytes:
             self._timer.on_size_changed(measured_bytes, measured_s)
@@ -356,7 +363,8 @@ class AutoTuner:
 
     def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""
-        for_overhead_s = statistics.median([speed.overhead_s for speed in speeds] or [0.0]) / MAX_OVERHEAD_FRACTION
+        fraction = MAX_OVERHEAD_FRACTION_LARGE_MODEL if self._policy.limits_prefetch else MAX_OVERHEAD_FRACTION
+        for_overhead_s = statistics.median([speed.overhead_s for speed in speeds] or [0.0]) / fraction
         for_longest_sweep_s = MAX_SWEEP_STEPS * step_s * self.count / self._num_parameters
         return max(MIN_ROUND_INTERVAL_S, min(for_overhead_s, for_longest_sweep_s))
 
@@ -375,10 +383,10 @@ class AutoTuner:
         if not _is_within(length / self.sweep_length, HYSTERESIS_FACTOR):
             self._set_sweep_length(max(_nearest_power_of_two(length), self.sweep_length / MAX_PAYLOAD_GROWTH_FACTOR))
 
-    def _tune_pause(self, interval_s: float, round_s: float) -> None:
-        """Set the pause so that rounds that take `round_s` open every `interval_s`, unless the change is small."""
+    def _tune_pause(self, interval_s: float, round_s: float, margin: float) -> None:
+        """Set the pause so that rounds that take `round_s` open every `interval_s`, within a factor of `margin`."""
         pause_s = max(0.0, interval_s - round_s)
-        previous_interval_s, margin = round_s + self.pause_s, math.sqrt(HYSTERESIS_FACTOR)
+        previous_interval_s = round_s + self.pause_s
         if pause_s == 0 or not previous_interval_s / margin < round_s + pause_s < previous_interval_s * margin:
             self.pause_s = pause_s
 

@@ -64,7 +64,7 @@ EMPTY_ARRAY = np.empty(0, np.float32)
 MAX_UNMERGED_MODEL_FRACTION = 1 / 6
 """Fraction of the model for which unmerged round results stay in memory, if the rest may be moved to disk.
 
-A worker that is as fast as the fastest one needs at most 1/8, so only a slow step or an evaluation causes spilling.
+A worker that is as fast as the fastest one rarely needs more, so mostly a slow step or an evaluation causes spilling.
 """
 
 COPY_POLL_INTERVAL_S = 0.002
@@ -454,7 +454,7 @@ class PendingUpdateCompactor:
         return int(MAX_UNMERGED_MODEL_FRACTION * self._engine.layout.num_parameters)
 
     def _spill_if_full(self, new: PreparedUpdate) -> PreparedUpdate:
-        if sum(update.selection.size for update in (*self._updates, new)) <= self._max_values_in_memory:
+        if sum(map(_backlog_size, (*self._updates, new))) <= self._max_values_in_memory:
             self._free_file_space = EMPTY_ARRAY
             return new
         spilled = [self._copy_to_file(values, values.dtype) for values in new.iter_values()]
@@ -511,6 +511,13 @@ def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
         encoded_sent=None,
         encoded_delta=None,
     )
+
+
+def _backlog_size(prepared: PreparedUpdate) -> float:
+    """Return the number of bfloat16 values that take as much memory as a queued update."""
+    if prepared.encoded_terms and isinstance(prepared.update, AggregateUpdate):
+        return prepared.selection.size * prepared.update.plan.wire_dtype.itemsize  # It holds two payloads.
+    return prepared.selection.size
 
 
 def _is_sweep_aggregate(update: ModelUpdate) -> TypeGuard[AggregateUpdate]:

@@ -9,6 +9,7 @@ import pytest
 from cluster import make_cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
@@ -135,7 +136,7 @@ def test_link_that_needs_a_few_steps_for_the_model_gets_int2() -> None:
 
 
 def test_very_large_model_with_long_steps_gets_small_non_empty_rounds() -> None:
-    """The worker copies an eighth of the model per step. This overhead must not make the rounds larger."""
+    """The worker copies a sixth of the model per step. This overhead must not make the rounds larger."""
     link = Link(dimension=1 << 30, rate=12.5e6, step_s=20.0, overhead_s=0.1)
     link.run(2000)
     assert link.length == 128
@@ -277,3 +278,29 @@ def test_buckets_are_large_only_in_large_rounds_on_fast_links(
     assert not tuner.large_buckets, "no upload has been measured"
     tuner.autotune([_speed_of_link(rate) for rate in rates], link.now)
     assert tuner.large_buckets is expected
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_contributions_count_once_when_the_bucket_size_changes_between_rounds(seed: int) -> None:
+    run, rng = make_cluster(3, seed=seed, schedule=seed, sizes=SMALL, rounds=10, density=0.5), random.Random(seed)
+
+    def randomize_bucket_size() -> bool:
+        aggregator = run.machine.aggregator
+        if aggregator is None:
+            return False
+        aggregator.tuner.large_buckets = rng.random() < 0.5
+        return aggregator.ended
+
+    run.run(until=randomize_bucket_size)
+    run.run()
+    run.check_end()
+    assert {line["large_buckets"] for line in run.log if line["event"] == "round"} == {False, True}
+
+
+def test_large_model_with_short_steps_on_a_cpu_bound_link_is_averaged_every_few_steps() -> None:
+    """A round costs 8 ms in the training thread, and about 10 ns per int2 value until its commit."""
+    link = Link(dimension=124_000_000, fixed_s=0.002, rtt_s=0.001, rate=30e6, step_s=0.25, overhead_s=0.008)
+    tuner = link.run(60)
+    assert tuner.wire_dtype.itemsize <= WireDtype.INT2.itemsize
+    assert link.length == 32
+    assert link.sweep_s < 8.5 * link.step_s
