@@ -151,6 +151,24 @@ def test_losses_that_are_weighted_by_tokens_add_up_to_the_mean_of_the_step(split
     assert not model.calls[False]
 
 
+def test_mean_loss_that_the_script_multiplies_by_its_tokens_gets_the_new_count(split_run: Any) -> None:
+    model = Copier()
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for step in range(STEPS):
+            total: Any = 0
+            counts = []
+            for length in (3 + step, 40):
+                tokens = torch.randint(VOCABULARY, (4, length))
+                counts.append(tokens.ge(0).sum())
+                token_sum = functional.cross_entropy(model(tokens).transpose(1, 2), tokens, reduction="sum")
+                loss = token_sum / counts[-1] * counts[-1]
+                total += loss
+                loss.backward()
+            optimizer.step()
+            assert (total / sum(counts)).item() == pytest.approx(COPIER_LOSS, rel=0.01)
+
+
 @pytest.mark.parametrize("uses_numpy", [False, True])
 def test_forward_passes_that_cannot_be_skipped_cause_a_warning(
     uses_numpy: bool, split_run: Any, caplog: pytest.LogCaptureFixture

@@ -34,6 +34,8 @@ log = logging.getLogger("loscar.worker")
 VALUE_EXPORTS = frozenset({"numpy", "tolist", "__array__", "__dlpack__"})
 """Tensor methods that hand values to code whose results cannot be replayed."""
 
+MULTIPLICATIONS = frozenset({"mul", "mul_", "__mul__", "__rmul__", "__imul__"})
+
 IGNORED_LABEL = -100
 """The label of tokens that the losses of PyTorch and Transformers leave out."""
 
@@ -159,6 +161,15 @@ class _ReplayedCall:
     kwargs: Any
     result: list[Any]  # The leaves.
     autocast_dtype: torch.dtype | None
+
+
+def _weights_loss(name: str, args: Any) -> bool:
+    """Return whether an operation multiplies a scalar loss by a scalar tensor that does not come from the model."""
+    return (
+        name in MULTIPLICATIONS
+        and all(isinstance(arg, Tensor) and arg.dim() == 0 for arg in args)
+        and any(not isinstance(arg, _Output) and not arg.requires_grad for arg in args)
+    )
 
 
 def _reads_sequence_length(name: str, args: Any, function: Any) -> bool:
@@ -442,6 +453,8 @@ class OutputReplay:
         if self.is_suspended or not sources:
             return function(*args, **kwargs)
         name = getattr(function, "__name__", "")
+        if _weights_loss(name, args):  # The script later divides by the sum of such weights, so it must be the new one.
+            return _as_plain(function(*args, **kwargs))
         pass_number = min(source.pass_number for source in sources)
         is_one_pass = all(source.pass_number == pass_number for source in sources)
         site = call_site()
