@@ -286,6 +286,22 @@ def test_compiled_training_step_keeps_the_final_model(finished_run: Callable[[],
     assert torch.equal(model.weight, final)
 
 
+def test_metric_in_numpy_needs_no_forward_passes_for_a_repeated_batch(finished_run: Callable[[], None]) -> None:
+    model = Copier()
+    optimizer = SGD(model.parameters(), 1e-6)
+    for step in range(2 * STEPS):
+        if step == 2:
+            finished_run()
+        tokens = torch.randint(VOCABULARY, (4, min(5 + step, 15)))
+        logits = model(tokens)
+        assert logits.argmax(-1).numpy().shape == tokens.shape
+        cross_entropy(logits, tokens).backward()
+        optimizer.step()
+        if step == STEPS:
+            calls = dict(model.calls)
+    assert model.calls == calls
+
+
 def test_gan_reaches_its_end_and_keeps_the_final_model(finished_run: Callable[[], None]) -> None:
     """The generator's graph, which holds the batch statistics, outlives the critic's step."""
     both = nn.ModuleList([nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)), nn.Linear(2, 1)])

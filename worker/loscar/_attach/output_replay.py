@@ -230,6 +230,7 @@ class OutputReplay:
         self._pass_number = 0
         self._random_state = torch.Generator().manual_seed(seed).get_state()
         self._has_other_shapes = False  # Whether a replayed output was computed for inputs of another shape.
+        self._has_outdated_shapes = False  # Whether such an output had to be computed after the end of the run.
         self._has_warned = False
         self.is_suspended = False
         owners = [module for module in live_instances(nn.Module) if self._is_trained(module)]
@@ -322,7 +323,10 @@ class OutputReplay:
             is_skipped = self._should_skip()
             if not self.was_called:
                 self._begin_pass(is_skipped=is_skipped)
-            if is_skipped and self._fits(previous, shapes):
+            # After the run, loaders repeat one batch. A recording with its shapes then serves all remaining passes.
+            is_outdated = self._has_outdated_shapes and shapes != previous.input_shapes
+            self._has_outdated_shapes = False
+            if is_skipped and self._fits(previous, shapes) and not is_outdated:
                 self._has_other_shapes |= shapes != previous.input_shapes
                 previous.reweight_loss(_token_fraction(kwargs))
                 return self._replay(previous.output, partial(self._compute_for_logging, module, call), args, kwargs)
@@ -435,6 +439,7 @@ class OutputReplay:
     def _compute_replayed(self) -> None:
         """Give the replayed tensors of the latest pass their true values, in place."""
         calls, self._replayed = self._replayed, []
+        self._has_outdated_shapes = self._has_other_shapes and not self._is_training()
         self._has_other_shapes = False
         for call in calls:
             dtype = call.autocast_dtype
