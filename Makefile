@@ -14,6 +14,7 @@ INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constra
 PROTO_TOOLS := grpcio-tools==1.72.1
 PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
+PROGRAMS := .venv-programs
 PYTHON310 ?= python3.10
 VENV310 := .venv-python310
 GENERATED := proto/loscar_proto/_generated
@@ -50,9 +51,10 @@ test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: test test-slow compose-test
 
 # Tests that take minutes, or need a browser, Ray, systemd, Slurm or many training libraries.
-test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp
+test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
 	$(BIN)/python -m pytest -m long $(ARGS)
 	$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py $(ARGS)
+	$(PROGRAMS)/bin/python -m pytest -m long tests/e2e/test_programs.py $(ARGS)
 
 # The worker's tests on Python 3.10, and a run with workers of both versions. PYTHON must be 3.11 or newer.
 test-python310: $(VENV)/test.stamp
@@ -198,5 +200,11 @@ $(LIBRARIES)/stamp: pyproject.toml constraints.txt examples/libraries/requiremen
 	$(LIBRARIES)/bin/python -m pip install --quiet --no-compile --requirement examples/libraries/requirements.txt --editable '.[test]'
 	touch $@
 
+# So does this one.
+$(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
+	$(PYTHON) -m venv $(PROGRAMS)
+	$(PROGRAMS)/bin/python -m pip install --quiet --no-compile --requirement tests/e2e/programs-requirements.txt --editable '.[test]'
+	touch $@
+
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(VENV310) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
