@@ -89,6 +89,13 @@ def test_complete_runs_use_the_device_with_synchronized_streams(
     assert "unordered" not in reports
 
 
+def test_workers_on_the_device_split_the_work_of_a_script(build: Build, tmp_path: Path) -> None:
+    command = pytest_command("integration/test_split_work.py -m slow -k 'each_batch and random_offsets'", tmp_path)
+    reports = run_with_device(build("CUDA"), f"env DEVICE=cuda {command}", tmp_path, 1e-5)
+    assert "wait" in reports, "nothing has used the device"
+    assert "unordered" not in reports
+
+
 @pytest.mark.timeout(600)
 def test_make_test_gpu(build: Build, tmp_path: Path) -> None:
     """Run everything that `make test-gpu` runs, with a smaller model."""

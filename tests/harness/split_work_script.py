@@ -20,7 +20,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 STEPS = 48
-ACCUMULATION = 3
+ACCUMULATION = int(os.environ.get("ACCUMULATION", "3"))
 BATCH_SIZE = 8
 
 record: dict[str, list[Any]] = {"trained": [], "losses": [], "rates": []}
@@ -136,7 +136,8 @@ def compiled(model: Network, output: Path) -> None:
 
 
 def ddp(model: Network, output: Path) -> None:
-    torch.distributed.init_process_group("gloo", f"file://{output}.store", rank=0, world_size=1)
+    rank, world_size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    torch.distributed.init_process_group("gloo", f"file://{output}.store", rank=rank, world_size=world_size)
     epochs(nn.parallel.DistributedDataParallel(model), output)
     torch.distributed.destroy_process_group()
 
@@ -178,6 +179,8 @@ def trainer(model: Network, output: Path) -> None:
     fit.train()
     assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists()
     record["rates"] += [entry["learning_rate"] for entry in fit.state.log_history if "learning_rate" in entry]
+    if "TRAIN_TWICE" in os.environ:
+        fit.train()
 
 
 def lightning(model: Network, _: Path) -> None:
@@ -213,7 +216,8 @@ def main(kind: str, output: Path) -> None:
     inputs, targets = make_data(256)
     model.cpu().eval()
     test_loss = model(inputs, targets)["loss"].item()  # With gradients, which must not lead to a replayed output.
-    torch.save({**record, "model": model.state_dict(), "test_loss": test_loss}, output)
+    if os.environ.get("RANK", "0") == "0":
+        torch.save({**record, "model": model.state_dict(), "test_loss": test_loss}, output)
 
 
 SECONDS_PER_PASS = 0.0

@@ -153,6 +153,70 @@ def test_restarted_server_continues_at_the_saved_position(processes: Processes, 
     assert record["test_loss"] < 1.0
 
 
+@pytest.mark.slow
+def test_workers_survive_a_server_crash_and_save_after_a_stop(processes: Processes, tmp_path: Path) -> None:
+    flags = "--min-workers", "2", "--steps", str(STEPS), "--recovery-timeout", "5s"
+    server = processes.server(*flags)
+    fleet = Fleet(processes, server, "epochs", tmp_path)
+    for name in "ab":
+        fleet.start(name, 0.3)
+    wait_until(lambda: (status_of(server.address).progress or 0) > 0.1, "training has begun", WORKER_DEADLINE_S)
+    server.signal(signal.SIGKILL)
+    server.wait()
+    server = processes.server(*flags, listen=server.address)
+    wait_until(lambda: (status_of(server.address).progress or 0) > 0.3, "training continues", WORKER_DEADLINE_S)
+    assert processes.loscar("stop", server.address).wait() == 0
+    records = fleet.results("a", "b")
+
+    counts = count_batches(records)
+    assert len(counts) < STEPS * ACCUMULATION
+    assert sum(count > 1 for count in counts.values()) == ACCUMULATION
+    assert all(len(record["rates"]) == STEPS for record in records)
+
+
+@pytest.mark.slow
+def test_sharded_run_refuses_only_the_worker_with_another_accumulation(processes: Processes, tmp_path: Path) -> None:
+    first = processes.server("--min-workers", "1", "--shard", "0/2", "--steps", str(STEPS))
+    second = processes.server("--min-workers", "1", "--shard", "1/2")
+    address = first.address
+    first.address += f";{second.address}"
+    fleet = Fleet(processes, first, "epochs", tmp_path)
+    fleet.start("a", MEET_AT=str(3 * ACCUMULATION))
+    wait_until(lambda: status_of(address).progress, "the server knows the loop", WORKER_DEADLINE_S)
+    other = fleet.start("other", ACCUMULATION="6")
+    assert other.wait(WORKER_DEADLINE_S) == ConfigError.exit_code, other.err
+    assert "48 steps of 6 micro-batches, but the run takes 48 steps of 3" in other.err
+    (tmp_path / "other.started").touch()
+    [record] = fleet.results("a")
+    assert len(record["trained"]) == STEPS * ACCUMULATION
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["--steps", "--max-steps"])
+def test_two_ranks_cannot_split_work_but_save_after_an_early_end(
+    limit: str, processes: Processes, tmp_path: Path
+) -> None:
+    server = processes.server("--min-workers", "1", limit, "4")
+    torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"
+    worker = processes.loscar("worker", "--join", server.address, "--", *torchrun, SCRIPT, "ddp", f"{tmp_path}/a.pt")
+    if limit == "--steps":
+        assert worker.wait(WORKER_DEADLINE_S) == ConfigError.exit_code
+        assert "start one worker for each GPU" in worker.err
+    else:
+        assert worker.wait(WORKER_DEADLINE_S) == 0, worker.err
+        record = torch.load(tmp_path / "a.pt")
+        assert len(record["rates"]) == STEPS > len(record["trained"]) / ACCUMULATION
+
+
+@pytest.mark.slow
+def test_second_training_is_reported_as_skipped(processes: Processes, tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    fleet = Fleet(processes, processes.server("--min-workers", "1", "--split-work"), "trainer", tmp_path)
+    worker = fleet.start("a", 0.0, TRAIN_TWICE="1")
+    fleet.results("a")
+    assert f"the script took {STEPS} steps after its first training" in worker.err
+
+
 # --- Scripts that are refused -------------------------------------------------------------------------------
 
 

@@ -284,7 +284,13 @@ class WorkSplitter:
         One more step is expected of a loop that counts from 0 to its limit inclusive. Such a loop, as in nanoGPT, saves
         before that step, so its file has the final model only if the run ends without it.
         """
-        if self._step - self._total_steps not in (0, 1) and self._counts_own_steps:
+        if self._step > self._total_steps and not self._counts_own_steps:
+            log.warning(
+                "the script took %d steps after its first training, and they were skipped. A run covers one training, "
+                "so start a new run for each further one",
+                self._step - self._total_steps,
+            )
+        elif self._step - self._total_steps not in (0, 1) and self._counts_own_steps:
             consequence = (
                 "its last steps were skipped"
                 if self._step > self._total_steps
