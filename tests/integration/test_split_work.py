@@ -155,7 +155,7 @@ def test_restarted_server_continues_at_the_saved_position(processes: Processes, 
 
 @pytest.mark.slow
 def test_workers_survive_a_server_crash_and_save_after_a_stop(processes: Processes, tmp_path: Path) -> None:
-    flags = "--min-workers", "2", "--steps", str(STEPS), "--recovery-timeout", "5s"
+    flags = "--min-workers", "2", "--steps", str(STEPS), "--recovery-timeout", "5s", "--run-name", "crash"
     server = processes.server(*flags)
     fleet = Fleet(processes, server, "epochs", tmp_path)
     for name in "ab":
@@ -165,19 +165,21 @@ def test_workers_survive_a_server_crash_and_save_after_a_stop(processes: Process
     server.wait()
     server = processes.server(*flags, listen=server.address)
     wait_until(lambda: (status_of(server.address).progress or 0) > 0.3, "training continues", WORKER_DEADLINE_S)
-    assert processes.loscar("stop", server.address).wait() == 0
+    assert processes.loscar("stop", "--join", server.address).wait() == 0
     records = fleet.results("a", "b")
 
     counts = count_batches(records)
     assert len(counts) < STEPS * ACCUMULATION
     assert sum(count > 1 for count in counts.values()) == ACCUMULATION
     assert all(len(record["rates"]) == STEPS for record in records)
+    assert all(len(record["trained"]) > 3 * ACCUMULATION for record in records)  # Neither took all work at the start.
 
 
 @pytest.mark.slow
 def test_sharded_run_refuses_only_the_worker_with_another_accumulation(processes: Processes, tmp_path: Path) -> None:
-    first = processes.server("--min-workers", "1", "--shard", "0/2", "--steps", str(STEPS))
-    second = processes.server("--min-workers", "1", "--shard", "1/2")
+    flags = "--min-workers", "1", "--run-name", "sharded", "--steps", str(STEPS)
+    first = processes.server(*flags, "--shard", "0/2")
+    second = processes.server(*flags, "--shard", "1/2")
     address = first.address
     first.address += f";{second.address}"
     fleet = Fleet(processes, first, "epochs", tmp_path)

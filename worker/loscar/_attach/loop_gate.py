@@ -239,6 +239,8 @@ class LoopGate:
         if replay.has_training_calls and not replay.has_outputs:
             self._refuse("it calls backward more than once for one forward pass", "add up the losses first")
         weight = self._pass_weight()
+        if self._splitter is not None and not replay.was_called:
+            self._splitter.ignore_pass_duration()  # The server would take this worker for an extremely fast one.
         if replay.was_skipped:
             self._fill_missing_gradients()
             self._count_skipped_pass(replay)

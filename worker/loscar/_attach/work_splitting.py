@@ -181,6 +181,10 @@ class WorkSplitter:
         with self._table.condition:
             return min(self._cursor.stride, float(max(self._per_step, self._passes_in_last_step)))
 
+    def ignore_pass_duration(self) -> None:
+        """Leave the current pass out of the speed estimates, because its forward pass ran before `begin_pass`."""
+        self._running_timer = None
+
     def _busy_s(self) -> float:
         return time.monotonic() - self._session.idle_s
 
