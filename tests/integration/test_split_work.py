@@ -307,7 +307,7 @@ def resumed_from_elsewhere(model: nn.Sequential) -> None:
 
 
 def step_in_backward(model: nn.Sequential) -> None:
-    optimizers = {parameter: SGD([parameter], 0.1) for parameter in model.parameters()}
+    optimizers = {parameter: Adam([parameter]) for parameter in model.parameters()}  # Has state when it joins.
     for parameter in optimizers:
         parameter.register_post_accumulate_grad_hook(lambda parameter: optimizers[parameter].step())
     for _ in range(3):

@@ -36,6 +36,9 @@ from loscar.session import Session
 
 log = logging.getLogger("loscar.worker")
 
+STEP_IN_BACKWARD = "its optimizer steps inside the backward pass", "step after the backward pass"
+"""The reason and the remedy of a refusal."""
+
 FORWARD_CHECK_PASSES = 20
 """Number of skipped passes after which the worker checks whether they avoid the forward computation."""
 
@@ -99,9 +102,10 @@ class LoopGate:
             log.info("the run has finished, so the script's remaining training steps are skipped")
         elif split_data:
             raise cannot_split_error("split_data would give the machines different batches", "remove that option")
+        elif self._is_in_backward:
+            raise cannot_split_error(*STEP_IN_BACKWARD)
         else:
             self._active_splitter = WorkSplitter(session, optimizer)
-            self._refuse_step_in_backward()
         if session._ranks is not None:
             for ddp in live_instances(DistributedDataParallel):
                 ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
@@ -196,7 +200,7 @@ class LoopGate:
     @_disable_dynamo
     def _refuse_step_in_backward(self) -> None:
         if self._is_in_backward:
-            self._refuse("its optimizer steps inside the backward pass", "step after the backward pass")
+            self._refuse(*STEP_IN_BACKWARD)
 
     def _refuse_carried_state(self) -> None:
         self._refuse("its model receives an output of the previous micro-batch, such as a hidden state")
