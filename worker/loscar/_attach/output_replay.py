@@ -72,7 +72,7 @@ class _Output(Tensor):
             return sources[0].replay.run_operation(function, args, kwargs, sources)
 
     def backward(self, *args: Any, **kwargs: Any) -> None:
-        _as_plain(self).backward(*args, **kwargs)
+        _as_plain(self).backward(*args, **kwargs)  # type: ignore[no-untyped-call]
 
     def __format__(self, format_spec: str) -> str:
         return format(_as_plain(self), format_spec)
