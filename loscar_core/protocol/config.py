@@ -194,7 +194,7 @@ class RunConfig:
     def with_server_overrides(self, server: RunConfig) -> RunConfig:
         """Return this configuration with the shard, the name and the length limits taken from `server`."""
         overrides = {name: getattr(server, name) for name in ("shard", "name", "rounds", "duration_s", "max_steps")}
-        return replace(self, **overrides)
+        return replace(self, **overrides, steps=server.steps or self.steps)
 
     def progress(self, rounds: int, elapsed_s: float, steps: int) -> float | None:
         """Return the completed fraction of the run, measured by the nearest limit; None if the run has no limit.

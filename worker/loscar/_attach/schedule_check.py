@@ -34,7 +34,9 @@ class ScheduleCutOffCheck:
         pre_step_hook.add_listener(self._before_step)
 
     def on_join(self, session: Session) -> None:
-        self._session = session
+        # In a run that splits the work, a worker without further micro-batches finishes before the script's last step.
+        if session._participant is not None and not session._participant.run_splits_work:
+            self._session = session
 
     def close(self) -> None:
         pre_step_hook.remove_listener(self._before_step)
@@ -48,7 +50,7 @@ class ScheduleCutOffCheck:
             return
         self.close()
         rate = self._last_rate or 0.0
-        if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate and session._participant:
+        if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
             log.warning(
                 "the run ended before the script's schedule did, at a learning rate of %.3g (%.0f%% of its highest "
                 "value), so the model was not annealed. To complete the schedule, give the server --steps with the "
