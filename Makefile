@@ -48,6 +48,7 @@ test-slow: $(VENV)/dev.stamp $(PROTO_VENV)/stamp
 
 # Everything that an ordinary Linux machine can test; about an hour. Container tests are skipped without an engine.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
+test-all: PYTEST += --hypothesis-profile=random
 test-all: test test-slow compose-test
 
 # Tests that take minutes, or need a browser, Ray, systemd, Slurm or many training libraries.

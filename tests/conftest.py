@@ -15,6 +15,7 @@ from typing import Any
 
 import psutil
 import pytest
+from hypothesis import settings
 
 # Test processes run in parallel. With a thread pool in each of them, PyTorch and NumPy would spin on the same cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -25,6 +26,10 @@ sys.path.insert(0, str(Path(__file__).parent / "protocol" / "fuzz"))
 
 from processes import Processes
 
+# A commit must get the same verdict every time. `make test-all` draws new examples in each run.
+settings.register_profile("reproducible", derandomize=True)
+settings.register_profile("random", derandomize=False)
+settings.load_profile("reproducible")
 # Tests that call make must not inherit the variables of `make test ARGS=…`.
 for _name in ("MAKEFLAGS", "ARGS"):
     os.environ.pop(_name, None)

@@ -73,7 +73,8 @@ SAVED_FILES = {"spirals.py": "class Spirals", "elastic.py": "class Elastic"}
 SCENARIOS = {
     "quickstart": (
         Step(
-            "loscar server --listen 0.0.0.0:50051 --min-workers 2 --duration 30s --linger 30m --dashboard 0.0.0.0:8080",
+            "loscar server --listen 0.0.0.0:50051 --min-workers 2 --max-steps 20000 --linger 30m "
+            "--dashboard 0.0.0.0:8080",
             SERVER,
             more="--advertise 127.0.0.1",
             says="To join from another machine",

@@ -18,6 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.data.micro_batch_schedule import MAX_LOOKAHEAD_S, MicroBatchReport
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
@@ -99,7 +100,7 @@ def configs() -> st.SearchStrategy[RunConfig]:
             values["local_steps"] = 1
         if values["shard"].index:
             values.update(rounds=None, duration_s=None, max_steps=None)
-        if values["split_work"] or values["steps"] is not None:
+        if values["steps"] or values["split_work"]:
             values["max_steps"] = None
         return RunConfig(**values)
 
@@ -189,6 +190,9 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         interval = st.floats(1e-3, 1e9)
         special = {"slot": st.integers(0, (1 << 31) - 1), "heartbeat_s": interval, "lease_s": interval}
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
+    if cls is MicroBatchReport:
+        special = dict.fromkeys(("total_steps", "per_step", "position", "frontier"), st.integers(1, 1 << 30))
+        special |= dict.fromkeys(("compute_s", "skip_s", "lookahead_s"), st.floats(0, MAX_LOOKAHEAD_S))
     if cls is DataAssignment:
         ends = st.lists(U62, max_size=3, unique=True).map(sorted)
         ranges = ends.map(lambda bounds: tuple(pairwise(bounds)))

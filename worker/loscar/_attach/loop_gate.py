@@ -99,7 +99,10 @@ class LoopGate:
         self._thread = threading.get_ident()
         self._parameters = list(session._flat_model._parameters)
         if session.finished:
-            log.info("the run has finished, so the script's remaining training steps are skipped")
+            log.info(
+                "the run has finished, so the script's remaining training steps are skipped; "
+                "--exit-on-finish would end the script now, without its own evaluation and saving"
+            )
         elif split_data:
             raise cannot_split_error("split_data would give the machines different batches", "remove that option")
         elif self._is_in_backward:

@@ -319,7 +319,7 @@ class WorkSplitter:
             )
         with self._table.condition:
             stride = self._cursor.stride
-        if stride > 1.5 * self._per_step:
+        if stride > 2 * self._per_step:
             log.warning(
                 "this worker computes one in %.1f micro-batches, but a step has only %d, so it misses most steps. "
                 "A smaller micro-batch with more gradient accumulation gives a better model",
