@@ -50,6 +50,11 @@ def load_kernels() -> None:
     _kernels = kernels
 
 
+def loaded_kernels() -> ModuleType | None:
+    """Return the module of compiled loops if `load_kernels` has finished, and otherwise None."""
+    return _kernels
+
+
 class PackedCodec:
     """Base class of the codecs with several codes per byte.
 

@@ -9,6 +9,7 @@ from functools import cached_property, lru_cache
 import numpy as np
 
 from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.bfloat16 import bfloat16_to_float32
 from loscar_core.compression.dtypes import (
     WireDtype,
     decode,
@@ -44,8 +45,7 @@ _cached_decode = lru_cache(maxsize=4)(decode)
 
 def _to_float32(values: Floats | BFloat16Bits) -> Floats:
     """Return `values` as float32. Values in bfloat16 are converted into a new array."""
-    bits = values if values.dtype == np.float32 else np.left_shift(values, 16, dtype=np.uint32)
-    return bits.view(np.float32)
+    return values.view(np.float32) if values.dtype == np.float32 else bfloat16_to_float32(values.view(np.uint16))
 
 
 class WorkerRound:

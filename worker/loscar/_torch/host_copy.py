@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from torch import Tensor
 
 from loscar._torch.indexing import GPU_DEVICE_TYPES, StorageIndex, write_at
 from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.bfloat16 import subtract_to_bfloat16
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.worker.effects import BFloat16Bits
 
@@ -50,7 +52,7 @@ class HostCopy:
             write_at(self._values, positions, values)
         else:
             assert isinstance(positions, slice)
-            self._values[positions] = values.cpu() - torch.from_numpy(self._anchor(positions))
+            subtract_to_bfloat16(values.cpu().numpy(), self._anchor(positions), self._bits[positions])
 
     @property
     def is_ready(self) -> bool:
@@ -67,6 +69,10 @@ class HostCopy:
         if self._anchor is None:
             return self.values()
         self._finish_copies()
+        return self._bits
+
+    @cached_property
+    def _bits(self) -> BFloat16Bits:
         return self._values.view(torch.int16).numpy().view(np.uint16)
 
     def _finish_copies(self) -> None:
