@@ -368,7 +368,10 @@ class ModelSync:
         overwrites = is_final or isinstance(update, ResetUpdate)
         # Never pause while overwriting, because a step in between would be partially lost.
         yield from model.update_incrementally(
-            prepared.selection, prepared.apply_to, lambda: not overwrites and self.time_slicer.is_exhausted()
+            prepared.selection,
+            prepared.apply_to,
+            lambda: not overwrites and self.time_slicer.is_exhausted(),
+            in_place=bool(prepared.encoded_terms),
         )
         if overwrites:
             model.shadow_weights.reset_to_model(model.storages)

@@ -313,7 +313,9 @@ class FlatModel:
         self.reattach_parameters()
         for indexer_id, (storage_index, indexer, positions) in enumerate(selection.storage_indexers):
             storage = self.storages[storage_index]
-            for chunk in iter_index_chunks(storage, indexer, self._sizes.gather_block_size):
+            for chunk in iter_index_chunks(
+                storage, indexer, self._sizes.gather_block_size, in_place=out.subtracts_anchor
+            ):
                 if (indexer_id or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()
@@ -366,6 +368,8 @@ class FlatModel:
         selection: PreparedSelection,
         update_fn: Callable[[Tensor, int, slice], Tensor],
         should_pause: Callable[[], bool],
+        *,
+        in_place: bool = False,
     ) -> Iterator[None]:
         """Replace the selected values by a function of them, yielding between chunks so that the caller can train.
 
@@ -375,12 +379,13 @@ class FlatModel:
                 slice of that group. Returns the new values on any device, and may compute them in place.
             should_pause: Returns whether to yield. It is called between two chunks. Resuming checks all parameters,
                 which costs more than a chunk if there are hundreds.
+            in_place: Whether `update_fn` makes no temporary copies, which allows larger chunks.
         """
         self.reattach_parameters()
         self.shadow_weights.find_shadow_weights(self.storages)
         for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
             storage = self.storages[storage_index]
-            for chunk in iter_index_chunks(storage, indexer, self._sizes.merge_block_size):
+            for chunk in iter_index_chunks(storage, indexer, self._sizes.merge_block_size, in_place=in_place):
                 if (indexer_id or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()

@@ -35,6 +35,11 @@ class HostCopy:
         self._anchor = anchor
         self._values = torch.from_numpy(pool.allocate(size)) if anchor is None else empty_bfloat16(size, pool)
 
+    @property
+    def subtracts_anchor(self) -> bool:
+        """Whether the vector holds bfloat16 differences from the global model."""
+        return self._anchor is not None
+
     def add(self, values: Tensor, positions: StorageIndex) -> None:
         """Copy float32 `values` to `positions` of the vector. On a GPU this only queues the copy."""
         if values.device.type in GPU_DEVICE_TYPES:

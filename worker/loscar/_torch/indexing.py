@@ -22,6 +22,11 @@ non-blocking copies can deliver wrong values (https://github.com/pytorch/pytorch
 MAX_DEVICE_CHUNK_SIZE = 1 << 19
 """Number of coordinates that a GPU processes at a time, unless the caller allows more. It bounds temporary memory."""
 
+IN_PLACE_CHUNK_FACTOR = 4
+"""Enlargement of chunks that take no temporary memory. Each chunk evicts the interpreter from the CPU's cache, so the
+Python code around a chunk of 2^18 values costs as much as its arithmetic.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class SweepIndex:
@@ -92,9 +97,17 @@ def _num_indices(indexer: StorageIndexer) -> int:
             return indexer.numel()
 
 
-def iter_index_chunks(storage: Tensor, indexer: StorageIndexer, max_chunk_size: int) -> Iterator[slice]:
-    """Yield slices that split the indices in `indexer` into chunks of `max_chunk_size` (possibly larger on a GPU)."""
+def iter_index_chunks(
+    storage: Tensor, indexer: StorageIndexer, max_chunk_size: int, *, in_place: bool = False
+) -> Iterator[slice]:
+    """Yield slices that split the indices in `indexer` into chunks of `max_chunk_size` (possibly larger on a GPU).
+
+    Pass `in_place` if the caller makes no temporary copies of a chunk. Chunks that are float32 views of host memory
+    are then `IN_PLACE_CHUNK_FACTOR` times as large.
+    """
     size = _num_indices(indexer)
+    if in_place and isinstance(indexer, slice) and storage.is_cpu and storage.dtype is torch.float32:
+        max_chunk_size *= IN_PLACE_CHUNK_FACTOR
     step = max_chunk_size if storage.device.type == "cpu" else max(max_chunk_size, MAX_DEVICE_CHUNK_SIZE)
     return (slice(start, min(start + step, size)) for start in range(0, size, step))
 
