@@ -30,11 +30,14 @@ def subtract_to_bfloat16(values: Floats, anchor: Floats, out: NDArray[np.uint16]
     out[:] = np.where(np.isnan(differences), 0x7FC0, (bits + 0x7FFF + (bits >> 16 & 1)) >> 16)
 
 
-def bfloat16_to_float32(bits: NDArray[np.uint16]) -> Floats:
-    """Return the values of a 1-D array of bfloat16 bit patterns as a new float32 array."""
-    out = np.empty(bits.size, np.uint32)
-    if kernels := loaded_kernels():
-        kernels.widen_bfloat16(np.ascontiguousarray(bits), out)
+def bfloat16_to_float32(bits: NDArray[np.uint16], out: Floats | None = None) -> Floats:
+    """Return the values of a 1-D array of bfloat16 bit patterns in float32.
+
+    They are stored in a new array, or at the start of the contiguous array `out`, which must be large enough.
+    """
+    out = np.empty(bits.size, np.float32) if out is None else out[: bits.size]
+    if (kernels := loaded_kernels()) and out.size == bits.size:
+        kernels.widen_bfloat16(np.ascontiguousarray(bits), out.view(np.uint32))
     else:
-        np.left_shift(bits, 16, out=out, dtype=np.uint32)
-    return out.view(np.float32)
+        np.left_shift(bits, 16, out=out.view(np.uint32), dtype=np.uint32)
+    return out

@@ -43,9 +43,11 @@ MAX_CACHED_PAYLOAD_BYTES = 1 << 16
 _cached_decode = lru_cache(maxsize=4)(decode)
 
 
-def _to_float32(values: Floats | BFloat16Bits) -> Floats:
-    """Return `values` as float32. Values in bfloat16 are converted into a new array."""
-    return values.view(np.float32) if values.dtype == np.float32 else bfloat16_to_float32(values.view(np.uint16))
+def _to_float32(values: Floats | BFloat16Bits, out: Floats | None = None) -> Floats:
+    """Return `values` as float32. Values in bfloat16 are converted into a new array, or into the start of `out`."""
+    if values.dtype == np.float32:
+        return values.view(np.float32)
+    return bfloat16_to_float32(values.view(np.uint16), out)
 
 
 class WorkerRound:
@@ -171,11 +173,20 @@ class WorkerRound:
         dtype = self.plan.wire_dtype
         messages: list[Contribution] = []
         cache_values = self._caches_values and delta.dtype == np.float32
+        # The page faults of a new array for each chunk would cost more than encoding it. The pool has this size free.
+        scratch = self._array_pool.allocate(0 if delta.dtype == np.float32 else delta.size)
         for bucket in self.parameter_buckets:
+            if not (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
+                messages.append(replace(template, bucket=bucket.index))
+                continue
             chunks = []
             has_progress = False
             for offset, length in chunk_ranges(bucket, int(message_bytes / dtype.itemsize)):
-                values = _to_float32(delta[bucket.start + offset : bucket.start + offset + length])
+                start = bucket.start + offset
+                # A float32 payload is a view of the values. Other dtypes reuse the part that is in the cache.
+                values = _to_float32(
+                    delta[start : start + length], scratch[start:] if dtype is WireDtype.FLOAT32 else scratch
+                )
                 try:
                     payload = encode_view(values, dtype)
                 except NonFiniteError:
