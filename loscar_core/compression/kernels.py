@@ -18,9 +18,7 @@ from loscar_core.compression.packed_format import (
     GROUP_SIZE,
     HADAMARD_NORM,
     INT4_GROUP_SIZE,
-    MAX_GAIN,
     MAX_SCALE,
-    MIN_KEPT,
     MIN_KEPT_FRACTION,
     MIN_PEAK,
     PEAK_INTEGER,
@@ -135,12 +133,11 @@ def _encode_rotating(values: Any, patterns: Any, bits: int, headers: Any, packed
             new_product /= HADAMARD_NORM
             new_kept = new_product * new_product / new_energy
             if new_kept > kept:
-                product, energy, kept, flag = new_product, new_energy, new_kept, ROTATED
+                product, energy, flag = new_product, new_energy, ROTATED
                 for i in range(GROUP_SIZE):
                     codes[i] = rotated_codes[i]
 
-        gain = min(squares / max(kept, MIN_KEPT), MAX_GAIN[bits])
-        scale = np.float32(min(product / energy * gain * peak / PEAK_INTEGER, MAX_SCALE))
+        scale = np.float32(min(product / energy * peak / PEAK_INTEGER, MAX_SCALE))
         headers[group] = (np.float32(scale).view(np.int32) + 0x8000) >> 16 | flag
         # Each multiplication moves the four codes of a word to its highest byte.
         if bits == 1:

@@ -280,11 +280,11 @@ class RotatingCodec(PackedCodec):
             codes[rotated] = new_codes[is_better]
             products[rotated] = new_products[is_better]
             energies[rotated] = new_energies[is_better]
-            kept[rotated] = new_kept[is_better]
             flags[rotated] = fmt.ROTATED
 
-        gains = np.minimum(squares / np.maximum(kept, fmt.MIN_KEPT), fmt.MAX_GAIN[self.bits])
-        scales = np.minimum(products / energies * gains * peaks / fmt.PEAK_INTEGER, fmt.MAX_SCALE)
+        # This scale minimizes the squared error. A larger one would keep the update's length, but its noise is harmful
+        # when averages are rare.
+        scales = np.minimum(products / energies * peaks / fmt.PEAK_INTEGER, fmt.MAX_SCALE)
         return (scales.astype(np.float32).view(np.uint32) + 0x8000) >> 16 | flags, codes
 
     def _choose_codes(self, integers: Floats, padding: int) -> tuple[Bytes, NDArray[np.float64], NDArray[np.float64]]:

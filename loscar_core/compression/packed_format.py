@@ -39,12 +39,3 @@ MIN_KEPT_FRACTION: Final = (0.0, 0.59, 0.86)
 
 One bit keeps 0.64 of normally distributed values and two bits keep 0.88, so a rotation cannot gain much above these.
 """
-MIN_KEPT: Final = 1e-9
-"""Lower limit of the kept sum of squares, which avoids a division by zero in a group of zeros."""
-MAX_GAIN: Final = (0.0, 1.6, 1.0)
-"""Largest ratio of the scale to the least-squares scale, by bits per value.
-
-The least-squares scale shrinks signs to 0.64 of the update, on the worker and again on the server, and the rest arrives
-sweeps later. int1 therefore enlarges the scale until the update keeps its length along its own direction. With any
-ratio below 2, the error remains smaller than the input.
-"""

@@ -23,8 +23,8 @@ from loscar_core.compression.dtypes import (
 from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteError
 
 PACKED = [WireDtype.INT4, WireDtype.INT2, WireDtype.INT1]
-MAX_ERROR = {WireDtype.INT4: 0.06, WireDtype.INT2: 0.13, WireDtype.INT1: 0.6}
-"""Squared error over squared norm. For normal values, two bits give 0.12, and signs that keep the length 0.57."""
+MAX_ERROR = {WireDtype.INT4: 0.06, WireDtype.INT2: 0.13, WireDtype.INT1: 0.4}
+"""Squared error over squared norm. For normal values, two bits give 0.12, and signs 0.36."""
 SIZE = 1 << 14
 
 
@@ -71,9 +71,10 @@ def test_nearly_equal_magnitudes_keep_their_size(dtype: WireDtype, size: int) ->
 
 
 @pytest.mark.parametrize("name", UPDATES)
-def test_int1_keeps_the_length_of_an_update_along_its_direction(name: str) -> None:
+def test_int1_scale_minimizes_the_squared_error(name: str) -> None:
     values = UPDATES[name]
-    assert (round_trip(values, WireDtype.INT1) * values).sum() / np.square(values).sum() == pytest.approx(1, abs=0.05)
+    decoded = round_trip(values, WireDtype.INT1)
+    assert (decoded * values).sum() / np.square(decoded).sum() == pytest.approx(1, abs=0.01)
 
 
 @pytest.mark.parametrize("dtype", PACKED)
