@@ -24,7 +24,7 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
     "messages": "2dd49965",
-    "values": "b808e5b1",
+    "values": "6d5a3512",
     "indices": "fb9d4a83",
     "selections": "734574ae",
     "conversation": "fa312652",

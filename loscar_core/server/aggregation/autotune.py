@@ -40,7 +40,7 @@ MAX_SWEEP_STEPS = 20.0
 
 MAX_TRANSFER_STEPS_BY_DTYPE = (
     (WireDtype.INT1, math.inf),
-    (WireDtype.INT2, 8.0),
+    (WireDtype.INT2, 32.0),
     (WireDtype.INT4, 2.0),
     (WireDtype.INT8, 1.0),
     (WireDtype.BFLOAT16, 1.0),
@@ -50,6 +50,13 @@ MAX_TRANSFER_STEPS_BY_DTYPE = (
 
 Times are in steps of the fastest worker. Within one step, a wider dtype costs nothing. A small GPT learned as much with
 int2 as with int4 when the model took 1.7 steps in int4, and more when it took 5 or 12 steps.
+"""
+
+MAX_INT1_TRANSFER_STEPS = 120.0
+"""Longest time to send the whole model in int1, in steps of the fastest worker, for which the tuner chooses int1.
+
+The GPT learned more with int1 than with int2 when int1 took 35 steps, but less when it took 270. With different data on
+each worker, an MLP learned more with int2 when that took 30 steps.
 """
 
 MIN_ROUND_INTERVAL_S = 0.05
@@ -334,7 +341,7 @@ class AutoTuner:
         per_byte_s = (measured_s - fixed_s) / measured_bytes
         step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
         if self._tunes_dtype and step_s is not None:
-            self.wire_dtype = self._choose_dtype(per_byte_s, step_s)
+            self.wire_dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
 
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
         is_prefetch_limited = self._policy.limits_prefetch and self._tunes_density
@@ -407,6 +414,13 @@ class AutoTuner:
         if current + 1 < len(dtypes) and budget_used(current + 1) * margin < 1:
             return dtypes[current + 1]
         return self.wire_dtype
+
+    def _avoid_rare_int1(self, dtype: WireDtype, per_byte_s: float, step_s: float) -> WireDtype:
+        """Return int2 in place of int1 if averages would be so rare that int1 does harm, and otherwise `dtype`."""
+        margin = math.sqrt(HYSTERESIS_FACTOR)
+        max_steps = MAX_INT1_TRANSFER_STEPS * (margin if self.wire_dtype is WireDtype.INT1 else 1 / margin)
+        is_rare = per_byte_s * payload_size(WireDtype.INT1, self._num_parameters) > max_steps * step_s
+        return WireDtype.INT2 if dtype is WireDtype.INT1 and is_rare else dtype
 
     def _describe(self, round_s: float, fixed_s: float, step_s: float | None) -> str:
         """Return a log line with the current settings and the measurements that led to them."""

@@ -135,6 +135,11 @@ def test_link_that_needs_a_few_steps_for_the_model_gets_int2() -> None:
     assert link.run(120).wire_dtype is WireDtype.INT2
 
 
+def test_link_that_needs_hundreds_of_steps_for_the_model_gets_int2() -> None:
+    link = Link(dimension=1_000_000_000)  # 270 steps in int1
+    assert link.run(600).wire_dtype is WireDtype.INT2
+
+
 def test_very_large_model_with_long_steps_gets_small_non_empty_rounds() -> None:
     """The worker copies a sixth of the model per step. This overhead must not make the rounds larger."""
     link = Link(dimension=1 << 30, rate=12.5e6, step_s=20.0, overhead_s=0.1)
