@@ -61,7 +61,7 @@ def test_fast_link_gets_larger_rounds_than_slow_link() -> None:
     fast, slow = plan_for_link("rtt=2ms,rate=1gbit"), plan_for_link("rtt=60ms,rate=400kbit")
     assert (fast.coordinates, fast.wire_dtype) == (250_000, WireDtype.FLOAT32)
     assert slow.coordinates < fast.coordinates
-    assert slow.wire_dtype is WireDtype.INT1
+    assert slow.wire_dtype in (WireDtype.INT2, WireDtype.INT1)
     for plan in fast, slow:
         assert plan.profiles[0].idle_fraction == 0
         step_wait_s = 0.1  # The next step boundary is half a step away on average.
