@@ -1,8 +1,8 @@
 """Speedup of four machines with the traffic of 124M and 1B parameters over 20 Mbit/s, in virtual time.
 
 The runs are those of large_models.py with default settings, so the server chooses the wire dtype. The speedup is
-defined as in speedup.py, whose recorded losses of one machine it uses. The rows `before int1` are the runs with the same
-seed that `large_models.py --grid` recorded when the narrowest dtype was an int2 without rotation.
+defined as in speedup.py, whose recorded losses of one machine it uses. The rows `before int1` are the runs with the
+same seed that `large_models.py --grid` recorded when the narrowest dtype was an int2 without rotation.
 
     python benchmarks/speedup/slow_links.py      about three CPU minutes for each size
 """

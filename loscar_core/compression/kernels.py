@@ -52,7 +52,9 @@ def _kernel(*argument_types: Any) -> Callable[[Callable[..., Any]], Any]:
     return compile_
 
 
-_inline: Any = numba.njit(error_model="numpy", forceinline=True, no_cpython_wrapper=True, no_cfunc_wrapper=True)
+_inline: Callable[[Callable[..., Any]], Any] = numba.njit(
+    error_model="numpy", forceinline=True, no_cpython_wrapper=True, no_cfunc_wrapper=True
+)
 
 
 @_inline
