@@ -206,7 +206,8 @@ class PackedCodec:
         return payload[:split].view("<u2"), payload[split:]
 
     def _scales(self, headers: Headers) -> Floats:
-        return ((headers & self._scale_mask).astype(np.uint32) << 16).view(np.float32)
+        scales: Floats = ((headers & self._scale_mask).astype(np.uint32) << 16).view(np.float32)
+        return scales
 
     def _validate(self, headers: Headers) -> int:
         """Raise if a header is invalid, and return the bit pattern of the largest scale."""
@@ -285,7 +286,8 @@ class RotatingCodec(PackedCodec):
         # This scale minimizes the squared error. A larger one would keep the update's length, but its noise is harmful
         # when averages are rare.
         scales = np.minimum(products / energies * peaks / fmt.PEAK_INTEGER, fmt.MAX_SCALE)
-        return (scales.astype(np.float32).view(np.uint32) + 0x8000) >> 16 | flags, codes
+        headers = (scales.astype(np.float32).view(np.uint32) + 0x8000) >> 16 | flags
+        return headers.astype(np.uint32, copy=False), codes
 
     def _choose_codes(self, integers: Floats, padding: int) -> tuple[Bytes, NDArray[np.float64], NDArray[np.float64]]:
         """Return the codes for rows of integers, and for each row the sums of level * integer and of level²."""
