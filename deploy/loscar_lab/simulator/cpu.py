@@ -28,7 +28,7 @@ class CpuCosts:
     server_ns_per_contribution: float
 
 
-DEFAULT_CPU_COSTS = CpuCosts(worker_ns=6.0, server_ns_per_contribution=3.5)
+DEFAULT_CPU_COSTS = CpuCosts(worker_ns=7.4, server_ns_per_contribution=5.3)
 """The results of benchmarks/server/cpu_cost.py for 124 M parameters in int2."""
 
 
