@@ -184,7 +184,7 @@ _DECODER_ARGUMENTS = (
     _input(types.uint16, 1),
     _input(types.uint8, 2),
     _output(types.float32, 2),
-    types.bool,
+    types.boolean,
     types.float32,
 )
 

@@ -13,6 +13,7 @@ This module computes with NumPy. After `load_kernels`, it passes whole groups to
 from __future__ import annotations
 
 import functools
+import warnings
 from types import ModuleType
 from typing import Final
 
@@ -40,12 +41,13 @@ def load_kernels() -> None:
     """Make int4, int2 and int1 several times faster in this process, without changing any result.
 
     The call blocks for about a second, and for several seconds if Numba has not cached the machine code yet. Other
-    threads may encode and decode meanwhile. The codecs keep using NumPy if Numba cannot be imported.
+    threads may encode and decode meanwhile. If Numba fails, the function warns and the codecs keep using NumPy.
     """
     global _kernels
     try:
         from loscar_core.compression import kernels
-    except ImportError:
+    except Exception as error:  # Numba also fails on a damaged cache, for example.
+        warnings.warn(f"the compiled codecs are unavailable, so averaging needs more CPU time: {error!r}", stacklevel=2)
         return
     _kernels = kernels
 

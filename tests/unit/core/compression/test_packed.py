@@ -8,6 +8,7 @@ import sys
 import numpy as np
 import pytest
 
+from loscar_core import compression
 from loscar_core.compression import packed
 from loscar_core.compression.codecs import Floats
 from loscar_core.compression.dtypes import (
@@ -182,3 +183,15 @@ def test_kernels_give_the_same_bits_as_numpy(dtype: WireDtype, monkeypatch: pyte
 def test_server_and_worker_do_not_import_numba_before_they_need_it() -> None:
     script = "import sys, loscar.session, loscar_core.server.state_machine; sys.exit('numba' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
+
+
+def test_codecs_keep_working_if_the_kernels_cannot_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: str) -> None:
+        raise EOFError("a truncated cache")
+
+    monkeypatch.delattr(compression, "kernels", raising=False)
+    monkeypatch.setattr(compression, "__getattr__", fail, raising=False)
+    monkeypatch.setattr(packed, "_kernels", None)
+    with pytest.warns(UserWarning, match="a truncated cache"):
+        packed.load_kernels()
+    assert decode(encode(np.ones(256, np.float32), WireDtype.INT1), WireDtype.INT1, 256).tolist() == [1.0] * 256
