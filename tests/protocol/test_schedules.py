@@ -53,16 +53,16 @@ def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
         SCHEDULES[name].run(seed)
 
 
-# The int2 schedule is skipped: a byte holds four int2 values, but a message holds only two values here.
+# The int2 and int1 schedules are skipped: a byte holds four or eight values, but a message holds only two values here.
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
+@pytest.mark.parametrize("name", [name for name in SCHEDULES if name not in ("int2", "int1")])
 def test_invariants_hold_with_many_buckets(name: str) -> None:
     for seed in range(100, 106):
         replace(SCHEDULES[name], sizes=SMALL).run(seed)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
+@pytest.mark.parametrize("name", [name for name in SCHEDULES if name not in ("int2", "int1")])
 def test_invariants_hold_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Merges are staged in float32 here, because the oracle does not model their rounding to bfloat16."""
     monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
