@@ -58,7 +58,7 @@ class Wait:
 
 LISTENS = "listening on"
 HERE = {"127.0.0.1:50051": "127.0.0.1:{port}"}
-SERVER = {"0.0.0.0:50051": "127.0.0.1:{port}", "0.0.0.0:8080": "127.0.0.1:0", "--duration 30s": "--duration 3s"}
+SERVER = {"0.0.0.0:50051": "127.0.0.1:{port}", "0.0.0.0:8080": "127.0.0.1:0"}
 SAVED = (
     "loscar server --listen 127.0.0.1:50051 --run-name mine --min-workers 2 --duration 10m "
     "--checkpoint-dir checkpoints --checkpoint-every 30s"
