@@ -22,6 +22,8 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from loscar_core.compression.bfloat16 import bfloat16_to_float32
+
 log = logging.getLogger("loscar")
 
 MAX_HEADER_BYTES = 100_000_000
@@ -76,7 +78,7 @@ class SavedTensor:
         count = min(count, self.size - start)
         values = _read_values(self, start, count) if self.strides is None else _read_strided(self)[start:][:count]
         if self.format is BFLOAT16:
-            return (values.astype(np.uint32) << 16).view(np.float32)
+            return bfloat16_to_float32(values)
         return values.astype(np.float32, copy=False)
 
 

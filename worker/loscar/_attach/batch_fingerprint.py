@@ -68,8 +68,7 @@ class BatchFingerprinter:
             self.close()
             return
         self._client = session._participant.client
-        config = self._client.status.config
-        if config is not None and config.split_work:
+        if session._participant.run_splits_work:
             self._report(b"".join(self._inputs))
             return
         self._steps_at_join = session.steps

@@ -15,9 +15,8 @@ import inspect
 import logging
 import threading
 from collections.abc import Callable, Hashable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -69,7 +68,6 @@ class LoopGate:
         self._is_in_step = False
         self._patches = ExitStack()
         self._patched_steps: set[Callable[..., Any]] = set()
-        self._trains_model: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
         self._training_sites: set[Hashable] = set()
         self._num_steps = 0
         self._num_skipped_passes = 0
@@ -283,7 +281,7 @@ class LoopGate:
     def _run_backward(self, backward: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._is_in_backward = True
         try:
-            with ExitStack() if self._replay is None else self._replay.suspend():
+            with nullcontext() if self._replay is None else self._replay.suspend():
                 backward(*args, **kwargs)
         finally:
             self._is_in_backward = False
@@ -298,10 +296,8 @@ class LoopGate:
 
     @_disable_dynamo
     def _is_own(self, optimizer: Optimizer) -> bool:
-        if optimizer not in self._trains_model:
-            trained = {id(p) for group in optimizer.param_groups for p in group["params"]}
-            self._trains_model[optimizer] = any(id(p) in trained for p in self._parameters)
-        return self._trains_model[optimizer]
+        assert self._session is not None
+        return self._session._flat_model.shadow_weights.trains_model(optimizer)
 
     @_disable_dynamo(recursive=False)  # The update rule may be compiled.
     def _on_scaler_step(
