@@ -358,7 +358,7 @@ class ServerStateMachine(ServerState):
 
     def _assign_micro_batches(self, member: Member, heartbeat: Heartbeat) -> MicroBatchAssignment | None:
         report = heartbeat.micro_batches
-        if report is None:
+        if report is None or not self.config.split_work:  # Otherwise a report could bypass the limit of `step_counter`.
             self.micro_batches.on_leave(member.worker_id)
             return None
         assignment = self.micro_batches.on_report(member.worker_id, report, self.now)
