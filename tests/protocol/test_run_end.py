@@ -15,9 +15,11 @@ from unstable_links import UnstableLinks
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
+from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
+from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.state_machine import ServerStateMachine
@@ -231,3 +233,23 @@ def test_checkpoint_of_a_large_model_has_no_residual_after_the_final_rounds(
     *_, saved = finish_run("large", 1, final_round).machine.iter_saved_state()
     assert saved is not None
     assert (saved.residual is not None) is has_residual
+
+
+def test_checkpoint_of_a_large_model_keeps_a_stragglers_update_that_arrived_during_the_final_rounds() -> None:
+    config = {"rounds": 1, "wire_dtype": WireDtype.INT2}
+    server = ScriptedServer(num_parameters=64, config=config, sizes=POLICY_SIZES["large"]).start(1)
+    aggregator = server.machine.aggregator
+    assert aggregator is not None
+    while not any(event.plan.kind is RoundKind.FINAL for event in server.logged(fx.RoundCommitted)):
+        server.contribute(1)
+        server.drained(1)
+    assert not server.logged(fx.RunFinished)
+    entry = InclusionEntry(aggregator.replica.position.round, buckets=1, async_round=1)
+    aggregator.apply_async_update(slice(0, 64), np.ones(64, np.float32), b"s" * INCARNATION_ID_BYTES, entry)
+    while not server.logged(fx.RunFinished):
+        server.contribute(1)
+        server.drained(1)
+    *_, saved = server.machine.iter_saved_state()
+    assert saved is not None
+    assert saved.residual is not None
+    assert saved.residual.max() > 0.9

@@ -306,7 +306,11 @@ class SyncAggregator(Aggregator):
         """
         if not (self.ended and self.memory_policy.residual_on_disk):
             return True
-        plans = [entry.plan for entry in self.replica.history.last(MAX_FULL_SYNC_ROUNDS)]
+        # A straggler's update is delivered only by the rounds that were committed after it arrived.
+        entries = self.replica.inclusion.entries().values()
+        last_async = max((entry.round for entry in entries if entry.async_round), default=0)
+        recent = self.replica.history.last(MAX_FULL_SYNC_ROUNDS)
+        plans = [entry.plan for entry in recent if entry.position.round > last_async]
         ended_with_final_round = bool(plans) and plans[-1].kind is RoundKind.FINAL
         return not (ended_with_final_round and covers_all_coordinates(plans, self.replica.vector.size))
 
