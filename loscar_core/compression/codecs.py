@@ -150,7 +150,7 @@ class Int8Codec:
 
     itemsize = 1.0
     _LIMIT = np.float32(127)
-    _SCALE_MAX = np.float32(float.fromhex("0x1.020406p+121"))
+    SCALE_MAX = np.float32(float.fromhex("0x1.020406p+121"))
     """The largest float32 whose product with the limit is finite."""
 
     def size(self, count: int) -> int:
@@ -177,7 +177,7 @@ class Int8Codec:
             quotients = scratch[: len(block)]
             np.abs(block, out=quotients)
             # The cap matters only next to float32's largest value, where limit * scale would overflow.
-            scales = np.minimum(quotients.max(axis=1) / limit, self._SCALE_MAX)
+            scales = np.minimum(quotients.max(axis=1) / limit, self.SCALE_MAX)
             # A block whose scale underflows to zero is sent as zeros.
             divisors = np.where(scales > 0.0, scales, np.float32(np.inf))
             np.divide(block, divisors[:, np.newaxis], out=quotients)
@@ -208,7 +208,7 @@ class Int8Codec:
             raise NonFiniteError("received values: a scale is not finite")
         if np.any(np.signbit(scales)):
             raise MalformedMessageError("a scale is negative")
-        if scales.size and scales.max() > self._SCALE_MAX:
+        if scales.size and scales.max() > self.SCALE_MAX:
             raise NonFiniteError("received values: a scale is so large that its values overflow")
         integers = rows[:, _SCALE_SIZE:].view(np.int8)
         if integers.size and int(integers.min()) < -self._LIMIT:

@@ -12,7 +12,6 @@ This module computes with NumPy. After `load_kernels`, it passes whole groups to
 
 from __future__ import annotations
 
-import functools
 import warnings
 from types import ModuleType
 from typing import Final
@@ -31,7 +30,6 @@ Headers = NDArray[np.uint16]
 
 _VALUES_PER_PASS: Final = 1 << 15
 """Number of values that NumPy processes at a time, so that intermediate results stay in the CPU cache."""
-_HADAMARD_16: Final = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]], np.float32)] * 4)
 _SIGNS: Final = fmt.SIGNS.astype(np.float32)
 
 _kernels: ModuleType | None = None
@@ -312,7 +310,7 @@ class RotatingCodec(PackedCodec):
 def _hadamard(rows: Floats) -> Floats:
     """Multiply contiguous rows of 256 small integers by Sylvester's Hadamard matrix in place. The result is exact."""
     squares = rows.reshape(-1, 16, 16)
-    np.matmul(_HADAMARD_16 @ squares, _HADAMARD_16, out=squares)
+    np.matmul(fmt.HADAMARD_16 @ squares, fmt.HADAMARD_16, out=squares)
     return rows
 
 

@@ -6,6 +6,7 @@ the `.nbi` files in `__pycache__`.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from typing import Final
 
@@ -23,6 +24,8 @@ SIGNS: Final = 1 - 2 * np.unpackbits(
     np.frombuffer(hashlib.sha256(b"loscar").digest(), np.uint8), bitorder="little"
 ).astype(np.int16)
 """The pseudorandom signs of the rotation, which keep regular patterns from turning into a few large values."""
+HADAMARD_16: Final = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]], np.float32)] * 4)
+"""Sylvester's Hadamard matrix of order 16. The rotation uses its Kronecker product with itself."""
 HADAMARD_NORM: Final = 16
 """Norm of a row of the Hadamard matrix."""
 MAX_SCALE: Final = 2.0**122

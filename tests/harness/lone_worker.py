@@ -32,7 +32,15 @@ class LoneWorker(SimulatedSync):
         server: The run's server.
     """
 
-    def __init__(self, model: nn.Module, wire_dtype: WireDtype, sizes: TransferSizes = SIZES, **config: Any) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        wire_dtype: WireDtype,
+        sizes: TransferSizes = SIZES,
+        *,
+        encode_on_device: bool = False,
+        **config: Any,
+    ) -> None:
         self._model = model
         self._to_server: deque[WorkerMessage] = deque()
         self._timers: list[Callable[[], None]] = []
@@ -47,6 +55,8 @@ class LoneWorker(SimulatedSync):
             clock=lambda: 0.0,
             call_later=lambda _, callback: self._timers.append(callback),
         )
+        if encode_on_device:
+            self.communicator.enable_device_encoding()
         config = {"local_steps": 1, "density": 0.25, "selection": SelectionKind.RANGE} | config
         limits = ServerLimits(min_workers=1, sizes=sizes)
         self.server: Any = ServerStateMachine(RunConfig(wire_dtype=wire_dtype, **config), limits, b"r" * 16, 0.0)
@@ -77,13 +87,26 @@ class LoneWorker(SimulatedSync):
             effects += self.server.on_message(0, self._to_server.popleft(), 0.0) + self.server.on_outbox_empty(0, 0.0)
         return [effect.message for effect in effects if isinstance(effect, SendToPeers)]
 
-    def deliver(self) -> None:
-        """Run the worker's timers, and exchange messages with the server once."""
+    def run_timers(self) -> None:
         timers, self._timers = self._timers, []
         for callback in timers:
             callback()
+
+    def deliver(self) -> None:
+        """Run the worker's timers, and exchange messages with the server once."""
+        self.run_timers()
         for message in self.server_replies():
             self.receive(message)
+
+    def reconnect(self) -> None:
+        """Break the stream, open a new one, and merge what the worker has missed."""
+        self.server.on_disconnect(0, 0.0)
+        self.on_disconnect()
+        self._to_server.clear()
+        self._to_server.append(self.engine.make_hello())
+        while self._to_server:
+            self.deliver()
+        self.primary.merge_pending()
 
     def run_round(self) -> None:
         """Contribute to the open round, and merge its aggregate."""

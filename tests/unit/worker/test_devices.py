@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
+from typing import Any
 
 import numpy as np
 import pytest
@@ -19,9 +20,10 @@ from torch.nn import functional
 
 import loscar
 from loscar._runner.process import choose_device
+from loscar._sync.anchor_mirror import EncodedCopy, MirrorBlock
 from loscar._torch.device_indices import sweep_indices_on_device
 from loscar._torch.flat_model import FlatModel
-from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
@@ -178,10 +180,33 @@ def test_gathered_values_are_not_overwritten_by_later_copies(device: str) -> Non
     assert [set(values.tolist()) for values in results] == [{0}, {1}, {2}, {3}, {4}]
 
 
-def train(address: str, model: nn.Module, slot: int) -> tuple[dict[str, int], np.ndarray]:
+@pytest.mark.parametrize("device", ONE_DEVICE)
+@pytest.mark.parametrize("dtype", [dtype for dtype in WireDtype if dtype.itemsize <= 1])
+@pytest.mark.parametrize("count", [1, 255, 256, 20_333])
+def test_device_encodes_the_bits_of_the_codec_and_downloads_only_them(
+    count: int, dtype: WireDtype, device: str
+) -> None:
+    normal = np.random.default_rng(count).standard_normal(count)
+    largest = np.finfo(np.float32).max
+    for pattern in (normal, normal**5, np.round(normal), np.sign(normal), normal * (normal > 2.5)):
+        for scale in (0.0, 1e-44, 1e-37, 1e-3, 1e28, 1e39):
+            values = np.clip(pattern * scale, -largest, largest).astype(np.float32)
+            expected = encode(values, dtype)
+            progress = torch.from_numpy(values).to(device)
+            copy = EncodedCopy(dtype, count)
+            with torch.autocast(device):
+                copy.append(MirrorBlock(slice(0, count), 0, progress), progress, dtype)
+            downloaded = sum(host.nbytes for host, _, _ in copy.pending_copies)
+            assert downloaded == (len(expected) + 1 if device == GPU else 0)
+            result = copy.raw_values()
+            assert result.is_finite
+            assert bytes(result.payload) == expected
+
+
+def train(address: str, model: nn.Module, slot: int, **options: Any) -> tuple[dict[str, int], np.ndarray]:
     """Train in a plain loop until the run finishes. Return the contribution counts and the final model."""
     generator = torch.Generator().manual_seed(slot)
-    with loscar.join(address, model, name=f"w{slot}", slot=slot, connect_timeout_s=20.0) as session:
+    with loscar.join(address, model, name=f"w{slot}", slot=slot, connect_timeout_s=20.0, **options) as session:
         while not session.finished:
             tokens = torch.randint(0, 12, (8,), generator=generator)
             scores = model(tokens)
@@ -194,12 +219,17 @@ def train(address: str, model: nn.Module, slot: int) -> tuple[dict[str, int], np
     return session.contributions, plain_vector(model)
 
 
-def run_two_workers(processes: Processes, model: nn.Module, other: nn.Module, options: list[str]) -> np.ndarray:
+def run_two_workers(
+    processes: Processes, model: nn.Module, other: nn.Module, options: list[str], **join_options: Any
+) -> np.ndarray:
     """Run two workers, check that both contribute to every round and end with the same model, and return it."""
     schedule = ["--local-steps", "2", "--overlap-steps", "1", "--rounds", "12"]
     server = processes.server("--min-workers", "2", *schedule, *options)
     with ThreadPoolExecutor(2) as pool:
-        running = [pool.submit(train, server.address, module, slot) for slot, module in enumerate((model, other))]
+        running = [
+            pool.submit(train, server.address, module, slot, **join_options)
+            for slot, module in enumerate((model, other))
+        ]
         ended = [worker.result() for worker in running]
     assert [c["included"] for c, _ in ended] == [13, 13]
     assert np.array_equal(ended[0][1], ended[1][1])
@@ -215,6 +245,23 @@ def test_multi_device_and_single_device_workers_end_with_the_same_model(
     model = TwoDeviceModel(first, second)
     before = plain_vector(model)
     assert np.mean(run_two_workers(processes, model, TwoDeviceModel("cpu", "cpu"), options) != before) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("device", ONE_DEVICE)
+def test_run_ends_with_the_same_model_if_workers_encode_on_the_device(
+    device: str, processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(**join_options: Any) -> bytes:
+        first, second = (TwoDeviceModel(device, device, torch.bfloat16) for _ in range(2))
+        options = ["--selection", "range", "--density", "0.25", "--wire-dtype", "int2"]
+        return run_two_workers(processes, first, second, options, **join_options).tobytes()
+
+    expected = run()
+    append, appended = EncodedCopy.append, []
+    monkeypatch.setattr(EncodedCopy, "append", lambda *arguments: appended.append(append(*arguments)))
+    assert run(encode_on_device=True) == expected
+    assert len(appended) >= 2 * 12
 
 
 @pytest.mark.slow

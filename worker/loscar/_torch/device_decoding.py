@@ -6,7 +6,7 @@ product of a level and a scale. No function waits for the device.
 
 from __future__ import annotations
 
-from functools import cache, reduce
+from functools import cache
 
 import numpy as np
 import torch
@@ -54,7 +54,7 @@ def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: tor
     if isinstance(codec, RotatingCodec) and (padded[: 2 * num_whole].view("<u2") >= packed_format.ROTATED).any():
         whole = levels[:num_whole]
         # The factors are exact even in TF32, and `out` keeps autocast from rounding the product to bfloat16.
-        rotated = torch.mm(whole, _rotation_matrix(device), out=torch.empty_like(whole))
+        rotated = torch.mm(whole, rotation_matrix(device), out=torch.empty_like(whole))
         torch.where(headers[:num_whole] < 0, rotated, whole, out=whole)
     scales = (headers & (packed_format.ROTATED - 1)).view(torch.bfloat16).float()
     return levels.mul_(scales).view(-1)[:count]
@@ -67,8 +67,8 @@ def _levels_by_byte(codec: PackedCodec, device: torch.device) -> Tensor:
 
 
 @cache
-def _rotation_matrix(device: torch.device) -> Tensor:
+def rotation_matrix(device: torch.device) -> Tensor:
     """Return the matrix that turns a row of levels of a rotated group back, float32 of shape (256, 256)."""
-    hadamard = reduce(np.kron, [np.array([[1, 1], [1, -1]])] * (packed_format.GROUP_SIZE.bit_length() - 1))
+    hadamard = np.kron(packed_format.HADAMARD_16, packed_format.HADAMARD_16)
     matrix = hadamard * packed_format.SIGNS / packed_format.HADAMARD_NORM
     return copy_to_device(torch.from_numpy(matrix.astype(np.float32)), device)

@@ -282,20 +282,14 @@ class FlatModel:
         """Whether one flat tensor holds all trainable parameters in order, without padding."""
         return len(self._storage_map.span_storage) == 1
 
-    def gather(
-        self,
-        selection: PreparedSelection,
-        pool: ArrayPool | None = None,
-        anchor: Callable[[slice], Floats] | None = None,
-    ) -> HostCopy:
+    def gather(self, selection: PreparedSelection, pool: ArrayPool | None = None) -> HostCopy:
         """Copy the selected values to the host. On a GPU this only queues the copy; `HostCopy.values` waits for it.
 
         Args:
             selection: The coordinates to copy.
             pool: Allocates the host memory.
-            anchor: Returns global model values to subtract. If given, the differences are stored in bfloat16.
         """
-        copy = HostCopy(selection.size, pool or ArrayPool(), anchor)
+        copy = HostCopy(selection.size, pool or ArrayPool())
         for _ in self.gather_incrementally(selection, copy, lambda: False):
             pass
         return copy

@@ -15,6 +15,7 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.bfloat16 import subtract_to_bfloat16
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.worker.effects import BFloat16Bits
+from loscar_core.worker.encoded_vector import EncodedProgress
 
 
 class HostCopy:
@@ -41,7 +42,7 @@ class HostCopy:
         return self._anchor is not None
 
     def add(self, values: Tensor, positions: StorageIndex) -> None:
-        """Copy float32 `values` to `positions` of the vector. On a GPU this only queues the copy."""
+        """Copy `values` to `positions` of the vector. On a GPU this only queues the copy."""
         if values.device.type in GPU_DEVICE_TYPES:
             host = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
             host.copy_(values, non_blocking=True)
@@ -69,7 +70,7 @@ class HostCopy:
         self._finish_copies()
         return (self._values if self._anchor is None else self._values.float()).numpy()
 
-    def raw_values(self) -> Floats | BFloat16Bits:
+    def raw_values(self) -> Floats | BFloat16Bits | EncodedProgress:
         """Return the vector as stored: float32 values, or the bits of bfloat16 differences from the global model."""
         if self._anchor is None:
             return self.values()
