@@ -93,8 +93,7 @@ class Anchor(GlobalModelReplica):
     def read_own_parameters(self) -> None:
         """Copy the worker's own parameters into `vector`, unless it already holds values."""
         if self.unread is not None:
-            self.vector = self.unread.read()
-            self.unread = None
+            self.restore_initial_vector(self.unread.read())
 
     @property
     def reported_digest(self) -> int:
@@ -220,8 +219,9 @@ class Anchor(GlobalModelReplica):
         self._checksums = None
 
     def restore_initial_vector(self, vector: Floats) -> None:
-        """Undo `begin_receiving_snapshot` by using `vector`, the worker's own parameters, as the global model again."""
+        """Use `vector`, the worker's own parameters, as the global model. This undoes `begin_receiving_snapshot`."""
         self.vector = vector
+        self.unread = None
         self.status = AnchorStatus.IN_SYNC
 
     def free_parameters(self) -> None:

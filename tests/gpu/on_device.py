@@ -237,8 +237,7 @@ def test_a_run_that_encodes_on_the_device_never_waits_for_it(processes: Processe
     options = ["--selection", "range", "--density", "0.25", "--wire-dtype", "int2"]
     server = processes.server("--min-workers", "1", "--duration", "3s", *options)
     assert np.isfinite(train(server.address, SECOND, encode_on_device=True)).all()
-    # The initial model is read once, before training starts.
-    assert_no_waits(report for report in pretend.REPORTS if "read_own_parameters" not in report.where)
+    assert_no_waits(pretend.REPORTS)
 
 
 def test_workers_choose_the_device_and_resume_on_it(processes: Processes, tmp_path: Path) -> None:

@@ -39,12 +39,15 @@ from loscar_core.errors import (
 from loscar_core.protocol.allreduce import AllReduceResult
 from loscar_core.protocol.messages import (
     RECONNECT_REASONS,
+    CatchUp,
     Contribution,
     Goodbye,
     Heartbeat,
     Leave,
     LeaveReason,
+    ServerMessage,
     SnapshotChunk,
+    SnapshotRequest,
     StopRun,
     Welcome,
     WorkerMessage,
@@ -452,6 +455,7 @@ class Connection:
             if isinstance(message, AllReduceResult):
                 self._on_all_reduce_result(message)
                 continue
+            await self._read_own_parameters_for(message)
             effects = await self._call_or_leave(call, self.engine.on_message, message)
             if isinstance(message, Welcome) and not self.connected:  # A recovery sends a second welcome.
                 self.connected = True
@@ -460,6 +464,13 @@ class Connection:
             if self._apply_effects(effects):
                 return True
         return False
+
+    async def _read_own_parameters_for(self, message: ServerMessage) -> None:
+        """Copy the model in a thread if the run starts from it, because that can take longer than the lease."""
+        anchor = self.engine.anchor
+        starts_from_model = isinstance(message, SnapshotRequest) or (isinstance(message, CatchUp) and not message.full)
+        if starts_from_model and anchor.unread is not None:
+            anchor.restore_initial_vector(await asyncio.to_thread(anchor.unread.read))
 
     def _apply_effects(self, effects: Sequence[WorkerEffect]) -> bool:
         """Carry out the actions that the protocol state machine requests, and pass them on to the training thread.
