@@ -13,7 +13,7 @@ import sys
 import pytest
 from processes import DEADLINE_S
 
-from loscar._sync.connection import ConnectionOptions, RetryPolicy
+from loscar._sync.retry_policy import RetryPolicy
 from loscar_cli.commands import COMMAND_GROUPS
 from loscar_cli.main import build_parser, main
 from loscar_cli.tls.join_urls import format_join_help
@@ -125,7 +125,7 @@ def test_join_help_points_out_a_private_address(addresses: str, note: str | None
 
 @pytest.mark.parametrize(("target", "is_private"), [("10.0.0.1:1,10.0.0.2:1", True), ("127.0.0.1:1", False)])
 def test_connection_error_points_out_a_private_address(target: str, is_private: bool) -> None:
-    retry = RetryPolicy(ConnectionOptions([target], connect_timeout_s=0.0))
+    retry = RetryPolicy(connect_timeout_s=0.0, server_timeout_s=0.0)
     with pytest.raises(ConnectError) as raised:
         retry.on_failure(ConnectError("no reply in time"), target, [target])
     assert ("is a private address" in raised.value.hint) == is_private

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import random
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +20,7 @@ import grpc
 from loscar._sync.allreduce import AllReduce
 from loscar._sync.data_assignments import DataCursorTable
 from loscar._sync.event_loop import register_server_address
+from loscar._sync.retry_policy import RetryPolicy
 from loscar_core.errors import (
     AuthenticationError,
     ConnectError,
@@ -28,11 +28,9 @@ from loscar_core.errors import (
     JoinUrlRevokedError,
     LoscarError,
     ModelMismatchError,
-    RejectedError,
     ReplicaDivergedError,
     RoundMismatchError,
     RunMismatchError,
-    ServerLostError,
     SupersededError,
     VersionMismatchError,
 )
@@ -68,7 +66,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
-from loscar_proto.rpc.address import is_private, parse_address
+from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
 from loscar_proto.rpc.errors import from_status
@@ -79,11 +77,6 @@ R = TypeVar("R")
 
 log = logging.getLogger("loscar.worker")
 
-_JITTER = random.Random()
-"""A separate generator, so that reconnecting does not change the random numbers of the training loop."""
-
-INITIAL_BACKOFF_S = 0.25
-MAX_BACKOFF_S = 10.0
 DEFAULT_HEARTBEAT_S = 2.0
 DEFAULT_LEASE_S = 15.0
 LEAVE_FLUSH_TIMEOUT_S = 5.0
@@ -107,77 +100,6 @@ class ConnectionOptions:
     security: ClientSecurity = field(default_factory=ClientSecurity)
     connect_timeout_s: float = 60.0
     server_timeout_s: float = 600.0
-
-
-class RetryPolicy:
-    """Decides how long to wait between connection attempts and when to give up, and logs the failures.
-
-    Attributes:
-        num_connections: Number of streams on which a server has accepted the worker.
-    """
-
-    def __init__(self, options: ConnectionOptions) -> None:
-        self.num_connections = 0
-        self._options = options
-        self._logged_error: type[LoscarError] | None = None
-        self.restart()
-
-    def restart(self) -> None:
-        """Start the timeout and the backoff from the beginning."""
-        self._started_s = time.monotonic()
-        self._backoff_s = INITIAL_BACKOFF_S
-
-    def on_connected(self) -> None:
-        self.num_connections += 1
-        self._logged_error = None
-        if self.num_connections > 1:
-            log.warning("connected again")  # At the same level as the message about the lost connection.
-
-    @property
-    def remaining_s(self) -> float:
-        """Seconds until the worker gives up."""
-        return self._started_s + self._timeout_s - time.monotonic()
-
-    @property
-    def _timeout_s(self) -> float:
-        return self._options.server_timeout_s if self.num_connections else self._options.connect_timeout_s
-
-    def on_failure(self, cause: LoscarError, target: str, servers: Sequence[str]) -> float:
-        """Log a failed attempt at `target` unless it repeats the last one, and return the seconds until the next.
-
-        Raises:
-            LoscarError: If the timeout has expired.
-        """
-        addresses = ", ".join(servers)
-        timeout_s = self._timeout_s
-        remaining_s = self.remaining_s
-        if self.num_connections:
-            if remaining_s <= 0:
-                raise ServerLostError(f"no server at {addresses} for {timeout_s:g} s: {cause}")
-            if self._logged_error is None:
-                log.warning("connection to %s lost (%s): training continues while reconnecting", target, cause)
-            elif self._logged_error is not type(cause):
-                log.warning("cannot reconnect to %s yet (%s): training continues while reconnecting", target, cause)
-        else:
-            was_rejected = isinstance(cause, RejectedError)
-            if remaining_s <= 0:
-                if was_rejected:
-                    raise cause
-                error = ConnectError(f"no server at {addresses} within {timeout_s:g} s: {cause}")
-                is_private_target = all(is_private(parse_address(text, "server")[0]) for text in target.split(","))
-                if is_private_target and cause.hint == ConnectError.hint:
-                    raise error.with_hint(
-                        f"check that the server runs; {target} is a private address, so from another network you "
-                        "need a VPN, or a server that was started with --advertise PUBLIC_HOST"
-                    )
-                raise error.with_hint(cause.hint)
-            if self._logged_error is None:
-                problem = "not accepted by the server at" if was_rejected else "no server at"
-                log.warning("%s %s yet (%s): trying for %g s", problem, addresses, cause, timeout_s)
-        self._logged_error = type(cause)
-        delay_s = min(self._backoff_s * _JITTER.uniform(0.5, 1.5), remaining_s)
-        self._backoff_s = min(MAX_BACKOFF_S, self._backoff_s * 2)
-        return delay_s
 
 
 class Connection:
@@ -206,7 +128,7 @@ class Connection:
         self.download_progress = 0.0
         self.data_cursors = DataCursorTable()
         self._security = options.security
-        self._retry = RetryPolicy(options)
+        self._retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
         self._outbox: Outbox | None = None
