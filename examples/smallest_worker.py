@@ -24,7 +24,7 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 
 MAX_CHUNK_SIZE = 1 << 18  # Limits the values in a message of a snapshot.
 RECONNECT_REASONS = {"server-stopped", "stepped-down", "no-quorum", "lease-expired", "stream-closed"}
-TRANSIENT = {"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "UNKNOWN", "RESOURCE_EXHAUSTED"}
+RETRIABLE = {"RejectedError", "RoundMismatchError"}
 INPUTS = 64
 LAYOUT = pb.Layout(
     parameters=[
@@ -347,7 +347,8 @@ def main(address: str, name: str) -> None:
                 member.on_message(message)
         except grpc.RpcError as error:
             details = error.details() or ""
-            if error.code().name not in TRANSIENT and not details.startswith("RoundMismatchError"):
+            error_name = details.partition(": ")[0]  # A status without an error's name may come from a proxy.
+            if error_name.endswith("Error") and error_name not in RETRIABLE:
                 raise SystemExit(details) from None
         finished = member.finished
         if not finished:

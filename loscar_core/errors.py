@@ -88,6 +88,12 @@ class ConnectError(LoscarError):
     hint = "check that the server runs and that its address and port are reachable from here"
 
 
+class ProxyError(ConnectError):
+    """Something other than the server answered, such as a proxy or a web server. Trying again later may succeed."""
+
+    hint = "check the address, and that the proxy forwards gRPC calls over HTTP/2 to a server that is running"
+
+
 class AuthenticationError(LoscarError):
     """The token or the TLS certificate is missing or was not accepted."""
 

@@ -313,7 +313,8 @@ def add_client_security(parser: ArgumentParser) -> None:
     group.add_argument("--join", dest="server", metavar="JOIN_URL", help=text)
     group.add_argument("--token", help="the run's token (default: LOSCAR_TOKEN)")
     group.add_argument("--token-file", metavar="FILE", type=Path, help="read the token from this file")
-    group.add_argument("--tls-ca", metavar="FILE", type=Path, help="CA certificate of the server; enables TLS")
+    text = "CA certificate of the server, or `system` for the CAs that this machine trusts; enables TLS"
+    group.add_argument("--tls-ca", metavar="FILE", type=Path, help=text)
     group.add_argument("--tls-cert", metavar="FILE", type=Path, help="client certificate, for mutual TLS")
     group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
     group.add_argument("--insecure", action="store_true", help="allow sending the token to a remote host without TLS")

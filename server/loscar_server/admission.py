@@ -122,7 +122,10 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 if count >= MAX_SCANS_WITHOUT_AUTHENTICATION or is_over_host_limit:
                     host_counts[peer[0]] -= 1
                     close_connection(connections[peer], peer)
-                    self.record_rejection(peer[0], "", AuthenticationError("no authenticated call in time"))
+                    if is_over_host_limit:
+                        self.record_rejection(peer[0], "", AuthenticationError("too many unauthenticated connections"))
+                    else:  # Proxies keep idle connections, and health checks need no token. No call was rejected.
+                        log.debug("closed a connection from %s that made no authenticated call", peer[0])
 
     def _mark_authenticated(self, context: Context) -> None:
         """Record that the call's connection has presented a valid token."""

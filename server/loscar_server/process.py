@@ -190,11 +190,9 @@ class ServerProcess:
             ConfigError: The address is public, but TLS or a token is missing.
         """
         host, port = parse_address(self._options.listen, "--listen")
-        missing = check_server_security(host, self._options.security)
-        if missing is not None:
-            log.warning(
-                "%s is served without %s: anyone who can connect can join, read and stop the run", host, missing
-            )
+        warning = check_server_security(host, self._options.security)
+        if warning is not None:
+            log.warning("%s is served %s", host, warning)
         check_port_free(host, port)
         options = [*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", raise_connection_limit())]
         server = grpc.aio.server(interceptors=(self.service.admission,), options=options)

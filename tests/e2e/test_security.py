@@ -339,7 +339,8 @@ def test_public_address_requires_tls_and_a_token(
             start(**security)
         assert not caplog.records
         start(**security, insecure=True)
-        assert f"127.0.0.1 is served without {missing}: anyone who can connect can join" in caplog.text
+        warning = "TLS: clients need the token" if "token" in security else f"{missing}: anyone who can connect has"
+        assert f"127.0.0.1 is served without {warning}" in caplog.text
         caplog.clear()
     start(token="t", **pair)
     assert not caplog.records

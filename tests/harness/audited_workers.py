@@ -41,9 +41,11 @@ class AuditedWorkers:
 
     Args:
         directory: Directory for the audit logs and the server's event log.
+        hidden_size: Width of the model, which has 75 parameters for each hidden unit.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, hidden_size: int = 64) -> None:
+        self._layer_sizes = (64, hidden_size, 10)
         self.directory = directory
         self.sessions: dict[str, loscar.Session] = {}
         self.audit_logs: dict[str, AuditLog] = {}
@@ -53,7 +55,7 @@ class AuditedWorkers:
         self._rng = np.random.default_rng(0)
         with torch.random.fork_rng(devices=()):
             torch.manual_seed(CONFIG.seed)
-            self._model = mlp((64, 64, 10))
+            self._model = mlp(self._layer_sizes)
         self.initial = torch.cat([p.detach().reshape(-1) for p in self._model.parameters()]).numpy().copy()
 
     @property
@@ -67,7 +69,7 @@ class AuditedWorkers:
         """Join workers concurrently and wait for all of them. `servers` maps each worker name to its addresses."""
 
         def join_one(name: str) -> loscar.Session:
-            model = self._models[name] = mlp((64, 64, 10))
+            model = self._models[name] = mlp(self._layer_sizes)
             model.load_state_dict(self._model.state_dict())
             audit_log = self.audit_logs[name] = AuditLog(self.directory, name, model)
             with internal_join_options(observer=audit_log):

@@ -167,7 +167,8 @@ def join(
         extra_buffers: Names of buffers and frozen parameters to average in addition to those that are detected.
         sync_frozen: If False, frozen tensors keep their local values and are not compared between workers. Use this for
             adapters whose base model has a different precision on some machines. All workers must pass the same value.
-        tls_ca: PEM file of the certificate authority that signed the server's certificate. Enables TLS.
+        tls_ca: PEM file of the certificate authority that signed the server's certificate, or "system" for the CAs that
+            this machine trusts, which `SSL_CERT_FILE` can replace. Enables TLS.
         tls_cert: PEM file of this worker's certificate, for mutual TLS.
         tls_key: PEM file of the private key for `tls_cert`.
         insecure: Whether the token may be sent to another machine without TLS.

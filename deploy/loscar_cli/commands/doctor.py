@@ -72,7 +72,11 @@ def run(args: Namespace) -> int:
 
 def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     """Yield the name and function of each check that the command line requests."""
+    from loscar_proto.rpc.auth import SYSTEM_CA
+    from loscar_proto.system.ca_store import read_system_cas
+
     security = options.read_client_security(args)
+    ca_file = None if args.tls_ca == SYSTEM_CA else args.tls_ca
     if args.server_key is not None and args.server_cert is None:
         raise ConfigError("--server-key needs --server-cert, the certificate to check it against")
     yield (
@@ -84,9 +88,11 @@ def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     if args.listen is not None:
         yield "listen", lambda: check_listen_address(args.listen)
     if args.server_cert is not None:
-        yield "server certificate", lambda: check_certificate(args.server_cert, args.server_key, args.tls_ca)
-    if args.tls_ca is not None:
-        yield "authority", lambda: check_certificate(args.tls_ca)
+        yield "server certificate", lambda: check_certificate(args.server_cert, args.server_key, ca_file)
+    if ca_file is not None:
+        yield "authority", lambda: check_certificate(ca_file)
+    elif args.tls_ca is not None:
+        yield "authority", lambda: f"the system trusts {len(read_system_cas())} certificate authorities"
     if args.tls_cert is not None:
         yield "client certificate", lambda: check_certificate(args.tls_cert, args.tls_key)
     if args.server is not None or os.environ.get("LOSCAR_JOIN"):

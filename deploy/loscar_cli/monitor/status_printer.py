@@ -87,7 +87,8 @@ async def _watch(
                 status = await client.status()
             except ConnectError as error:
                 last_state = f"the run was {status.phase} at round {status.round} a moment ago"
-                raise ConnectError(f"the server stopped responding ({last_state}): {error}") from None
+                text = f"the server stopped responding ({last_state}): {error}"
+                raise ConnectError(text).with_hint(error.hint) from None
 
 
 def _print_details(console: Console, status: RunStatus) -> None:

@@ -15,6 +15,10 @@ from loscar_proto.rpc.join_url import (
     JoinUrl,
     JoinUrlIssuer,
 )
+from loscar_proto.system.ca_store import read_system_cas
+
+SYSTEM_CA = Path("system")
+"""Value of `--tls-ca` that selects the system's CA store in place of a file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +27,7 @@ class ClientSecurity:
 
     Attributes:
         token: Bearer token of the run, or None.
-        ca: PEM file of the CA that signed the server's certificate, or None to connect without TLS.
+        ca: PEM file of the CA that signed the server's certificate, `SYSTEM_CA`, or None to connect without TLS.
         certificate: PEM file of the client's certificate, for mutual TLS.
         key: PEM file of the client's private key, for mutual TLS.
         insecure: Whether the token may be sent to another machine without TLS.
@@ -71,7 +75,7 @@ def check_server_security(host: str, security: ServerSecurity) -> str | None:
     """Check that a server on a non-loopback address has both TLS and a token.
 
     Returns:
-        The names of the missing options if `security.insecure` permits their absence, or None if nothing is missing.
+        A warning about what is missing if `security.insecure` permits its absence, such as "without TLS: …", or None.
 
     Raises:
         ConfigError: TLS or the token is missing, or the token is not valid header text.
@@ -88,7 +92,14 @@ def check_server_security(host: str, security: ServerSecurity) -> str | None:
     missing = " and ".join(missing_options)
     if missing and not security.insecure:
         raise ConfigError(f"{host} can be reached from outside: give {missing}, or --insecure to allow this")
-    return missing or None
+    if security.token is not None and security.certificate is None:
+        return (
+            "without TLS: clients need the token, but anyone who can read the traffic sees the token and the data; "
+            "use a trusted network, or a proxy that terminates TLS"
+        )
+    if security.token is None and security.client_ca is not None:
+        return "without a token: anyone who has a client certificate has full access"
+    return f"without {missing}: anyone who can connect has full access" if missing else None
 
 
 def check_client_security(target: str, security: ClientSecurity) -> None:
@@ -99,7 +110,7 @@ def check_client_security(target: str, security: ClientSecurity) -> None:
     if security.token and security.ca is None and not security.insecure and not is_loopback(host):
         raise ConfigError(
             f"the token would be sent to {host} in plain text: give --tls-ca, or --insecure to allow this"
-        )
+        ).with_hint("pass --tls-ca system for a certificate from a public CA, or else the CA's file")
 
 
 def _read_file(path: Path, option: str) -> bytes:
@@ -131,6 +142,11 @@ def read_ca(path: Path, option: str) -> bytes:
     except ssl.SSLError:
         raise ConfigError(f"{option} {path} contains no PEM certificate") from None
     return data
+
+
+def read_trusted_cas(ca: Path) -> bytes:
+    """Return the PEM certificates that a value of `--tls-ca` selects. Raises `ConfigError` if there are none."""
+    return b"\n".join([*read_system_cas(), b""]) if ca == SYSTEM_CA else read_ca(ca, "--tls-ca")
 
 
 def call_metadata(security: ClientSecurity) -> list[tuple[str, str]]:

@@ -8,13 +8,13 @@ worker liveness relies on the protocol's own heartbeats.
 from __future__ import annotations
 
 import asyncio
-import os
 import ssl
+from functools import partial
 
 import grpc
 
 from loscar_core.errors import ConnectError, JoinUrlError
-from loscar_proto.rpc.address import describe_os_error, is_loopback, parse_address
+from loscar_proto.rpc.address import describe_os_error, parse_address
 from loscar_proto.rpc.auth import (
     ClientSecurity,
     ServerSecurity,
@@ -22,7 +22,9 @@ from loscar_proto.rpc.auth import (
     check_client_security,
     read_ca,
     read_key_pair,
+    read_trusted_cas,
 )
+from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.join_url import (
     CERTIFICATE_HOSTNAME,
     JoinUrl,
@@ -38,13 +40,19 @@ STOP_METHOD = f"/{SERVICE_NAME}/Stop"
 HANDSHAKE_TIMEOUT_S = 10.0
 """Timeout of the TLS handshake that fetches the certificate of a join URL's server."""
 
+TERMINATING_PROXY_HINT = (
+    "a join URL needs TLS from end to end. Let the proxy pass TCP through; if it routes by TLS server name, that name "
+    f"is `{CERTIFICATE_HOSTNAME}`. Or start the server with --insecure --token-file FILE, and connect with "
+    "--server HOST:PORT --token-file FILE --tls-ca system"
+)
+
 MAX_MESSAGE_BYTES = 4 << 20
 """Size limit of a gRPC message. LOSCAR's own messages contain at most 1 MiB of values."""
 
 GrpcOptions = list[tuple[str, int | str]]
 
 NO_PROXY_OPTION = ("grpc.enable_http_proxy", 0)
-"""Makes gRPC ignore proxy variables. It is set unless `uses_proxy` returns True."""
+"""Makes gRPC ignore proxy variables. It is set unless `find_proxy` returns a proxy."""
 
 _COMMON_OPTIONS: GrpcOptions = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -98,7 +106,8 @@ async def connect(target: str, security: ClientSecurity) -> ChannelAndMetadata:
         security: Token and TLS settings; ignored for a join URL.
 
     Raises:
-        ConfigError: A credential file is unreadable, or the token would be sent unencrypted.
+        ConfigError: A credential file is unreadable, the token would be sent unencrypted, or `grpc_proxy` is
+            malformed.
         ConnectError: No address of the join URL led to its server, and at least one was unreachable.
         JoinUrlError: Every address of the join URL leads to a different server.
     """
@@ -106,7 +115,7 @@ async def connect(target: str, security: ClientSecurity) -> ChannelAndMetadata:
         return _open_channel(target, security), call_metadata(security)
     address, certificate = await _find_server(target)
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
-    options = [*CLIENT_OPTIONS, ("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME)]
+    options = [*_client_options(address), ("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME)]
     return grpc.aio.secure_channel(address, credentials, options=options), call_metadata(ClientSecurity(target.token))
 
 
@@ -118,17 +127,31 @@ async def _find_server(url: JoinUrl) -> tuple[str, bytes]:
             certificate = await _fetch_certificate(address)
             if compute_fingerprint(certificate) == url.fingerprint:
                 return address, certificate
-            errors.append(
-                JoinUrlError(
-                    f"{address} has a certificate that does not match the join URL: it is a different server, or the "
-                    "connection is being intercepted; nothing was sent to it"
-                )
-            )
+            errors.append(_explain_wrong_certificate(address, certificate))
         except (ConnectError, JoinUrlError) as error:
             errors.append(error)
     # A private address can lead to an unrelated server. If any address was merely unreachable, a retry may succeed.
-    error_class = JoinUrlError if all(isinstance(error, JoinUrlError) for error in errors) else ConnectError
-    raise error_class("; ".join(map(str, errors)))
+    decisive = next((error for error in errors if isinstance(error, ConnectError)), errors[0])
+    raise type(decisive)("; ".join(map(str, errors))).with_hint(decisive.hint)
+
+
+def _explain_wrong_certificate(address: str, certificate: bytes) -> JoinUrlError:
+    """Return the error for a DER certificate that differs from the one that a join URL pins."""
+    from cryptography import x509  # The import is slow, and most processes never get here.
+
+    try:
+        subject = x509.load_der_x509_certificate(certificate).subject.rfc4514_string()
+    except ValueError:
+        subject = "an unreadable name"
+    mismatch = f"{address} has a certificate that does not match the join URL"
+    if subject == f"CN={CERTIFICATE_HOSTNAME}":
+        return JoinUrlError(
+            f"{mismatch}: it is a different server, or the connection is being intercepted; nothing was sent to it"
+        )
+    return JoinUrlError(
+        f"{mismatch}: it is for {subject!r:.100}, so something other than the server answered, probably a proxy that "
+        "terminates TLS; nothing was sent to it"
+    ).with_hint(TERMINATING_PROXY_HINT)
 
 
 async def _fetch_certificate(address: str) -> bytes:
@@ -138,14 +161,23 @@ async def _fetch_certificate(address: str) -> bytes:
     context.verify_mode = ssl.CERT_NONE  # The caller verifies the fingerprint instead.
     context.set_alpn_protocols(["h2"])
     host, port = parse_address(address, "server")
+    # Send the same server name as gRPC will, so that a proxy that routes by this name treats both connections alike.
+    open_tls = partial(asyncio.open_connection, ssl=context, server_hostname=CERTIFICATE_HOSTNAME)
+    proxy = find_proxy(address)
+    if proxy is None:
+        handshake = open_tls(host, port)
+    else:
+        handshake = open_tls(sock=await asyncio.to_thread(proxy.open_tunnel, host, port, HANDSHAKE_TIMEOUT_S))
     try:
-        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=context), HANDSHAKE_TIMEOUT_S)
+        _, writer = await asyncio.wait_for(handshake, HANDSHAKE_TIMEOUT_S)
     except asyncio.TimeoutError:
         raise ConnectError(f"{address}: no reply in time") from None
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError):  # A TCP proxy does this while the server is down.
+        raise ConnectError(f"{address}: the connection was closed") from None
     except ssl.SSLError as error:
-        raise JoinUrlError(
-            f"{address} does not speak TLS, so it is not the join URL's server ({error.reason})"
-        ) from None
+        problem = "refused the TLS handshake" if "ALERT" in str(error.reason) else "does not speak TLS"
+        text = f"{address} {problem}, so it is not the join URL's server ({error.reason})"
+        raise JoinUrlError(text).with_hint(f"check the address. If it is a proxy: {TERMINATING_PROXY_HINT}") from None
     except OSError as error:
         raise ConnectError(f"{address}: {describe_os_error(error) or 'the connection was closed'}") from None
     certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
@@ -153,25 +185,23 @@ async def _fetch_certificate(address: str) -> bytes:
     return certificate
 
 
-def uses_proxy(target: str) -> bool:
-    """Return whether gRPC may connect to `target` through a proxy, which requires `grpc_proxy` to be set.
-
-    gRPC would also honor `http_proxy` and `https_proxy`. Many networks set those globally for web access, and such a
-    proxy usually cannot reach a machine of the run, so they do not count. Loopback addresses never use a proxy.
-    """
-    proxy = os.environ.get("grpc_proxy")  # noqa: SIM112 - gRPC uses the lowercase name.
-    return bool(proxy) and not is_loopback(parse_address(target, "server")[0])
+def _client_options(address: str) -> GrpcOptions:
+    """Return the options of a channel to HOST:PORT, which name its HTTP proxy if it has one."""
+    proxy = find_proxy(address)
+    if proxy is None:
+        return CLIENT_OPTIONS
+    return [*(option for option in CLIENT_OPTIONS if option != NO_PROXY_OPTION), ("grpc.http_proxy", proxy.url)]
 
 
 def _open_channel(target: str, security: ClientSecurity) -> grpc.aio.Channel:
     check_client_security(target, security)
-    options = [option for option in CLIENT_OPTIONS if option != NO_PROXY_OPTION or not uses_proxy(target)]
+    options = _client_options(target)
     if security.ca is None:
         return grpc.aio.insecure_channel(target, options=options)
     key = certificate = None
     if security.key is not None and security.certificate is not None:
         key, certificate = read_key_pair(security.key, security.certificate)
-    credentials = grpc.ssl_channel_credentials(read_ca(security.ca, "--tls-ca"), key, certificate)
+    credentials = grpc.ssl_channel_credentials(read_trusted_cas(security.ca), key, certificate)
     return grpc.aio.secure_channel(target, credentials, options=options)
 
 

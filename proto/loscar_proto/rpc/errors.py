@@ -8,11 +8,13 @@ The status details begin with the error's class name, so the receiver can raise 
 from __future__ import annotations
 
 import re
+import traceback
 from urllib.parse import unquote
 
 import grpc
 
-from loscar_core.errors import AuthenticationError, ConnectError, LoscarError, ProtocolError, all_errors
+from loscar_core.errors import AuthenticationError, ConnectError, LoscarError, ProxyError, all_errors
+from loscar_proto.rpc.http_proxy import find_proxy
 
 _ERROR_CLASSES = {cls.__name__: cls for cls in all_errors()}
 _TRANSIENT_CODES = {
@@ -23,22 +25,41 @@ _TRANSIENT_CODES = {
     grpc.StatusCode.INTERNAL,
     grpc.StatusCode.OK,
 }
-_TLS_FAILURES = {
-    "certificate has expired": "the server's certificate, or that of its CA, has expired",
-    "certificate is not yet valid": "the server's certificate is not valid yet: is this machine's clock right?",
-    "CERTIFICATE_VERIFY_FAILED": "the server's certificate is not trusted by --tls-ca or the join URL",
-    "Hostname Verification Check failed": "the server's certificate is for another name or address",
-    "WRONG_VERSION_NUMBER": "the server does not speak TLS: omit --tls-ca, or start the server with --tls-cert",
-}
-"""Explanations of TLS handshake failures, keyed by a substring of gRPC's details. Retrying does not help with these."""
-CONNECTION_CLOSED_MESSAGE = "the server closed the connection; it may require TLS or a client certificate"
 TLS_HINT = (
-    "if the server uses TLS, pass its join URL with --join, or add --tls-ca (and --tls-cert, --tls-key for mutual TLS)"
+    "if the server uses TLS, pass its join URL with --join, or add --tls-ca (and --tls-cert, --tls-key for mutual "
+    "TLS). Behind a proxy or a tunnel, check that the server runs, and add --tls-ca system if the proxy terminates TLS"
 )
+UNTRUSTED_HINT = (
+    "pass --tls-ca system for a certificate from a public CA, or else the CA's file. A proxy must also send its "
+    "intermediate certificates. A server that prints a join URL needs --join"
+)
+_RENEW_HINT = "check this machine's clock, and the certificate of the server or of the proxy that terminates TLS"
+_TLS_FAILURES = {
+    "certificate has expired": ("the server's certificate, or that of its CA, has expired", _RENEW_HINT),
+    "certificate is not yet valid": (
+        "the server's certificate is not valid yet: is this machine's clock right?",
+        _RENEW_HINT,
+    ),
+    "CERTIFICATE_VERIFY_FAILED": (
+        "the server's certificate is not trusted by --tls-ca or the join URL",
+        UNTRUSTED_HINT,
+    ),
+    "Hostname Verification Check failed": (
+        "the server's certificate is for another name or address",
+        "connect to a name that is in the certificate of the server, or of the proxy that terminates TLS",
+    ),
+    "WRONG_VERSION_NUMBER": (
+        "the server does not speak TLS: omit --tls-ca, or start the server with --tls-cert",
+        "check the port: a proxy usually serves TLS on port 443",
+    ),
+}
+"""Explanation and hint for failed TLS handshakes, keyed by a substring of gRPC's details. Retrying does not help."""
+CONNECTION_CLOSED_MESSAGE = "the server closed the connection; it may require TLS or a client certificate"
+NOT_GRPC_MESSAGE = "the program on this port does not speak gRPC: is it another program's port? It may also require TLS"
 _CONNECT_FAILURES = {
     "Connection refused": "nothing listens there",
     "Domain name not found": "the host name cannot be resolved",
-    "Failed parsing HTTP/2": "the program on this port does not speak gRPC: is it another program's port?",
+    "Failed parsing HTTP/2": NOT_GRPC_MESSAGE,
     "Socket closed": CONNECTION_CLOSED_MESSAGE,
     "Connection reset": CONNECTION_CLOSED_MESSAGE,
     "Broken pipe": CONNECTION_CLOSED_MESSAGE,
@@ -46,6 +67,47 @@ _CONNECT_FAILURES = {
 }
 """Explanations of connection failures, keyed by a substring of gRPC's details."""
 _PEER_PATTERN = re.compile(r"ipv[46]:(\S+?:\d+): |errors resolving (\S+?:\d+): ")
+_HTTP_STATUS_PATTERN = re.compile(r"http2 header with status: (\d{3})")
+_TUNNEL_STATUS_PATTERN = re.compile(r"HTTP proxy returned response code (\d{3})")
+_DENIED = (
+    "it denies access",
+    "let the proxy admit this machine without a login of its own, and pass the authorization header on to the server",
+)
+_NO_ROUTE = (
+    "it has no route to the server",
+    "route the path /loscar.v1.ParameterServer/ of this host name to the server, and add --tls-ca system if the route "
+    "requires TLS",
+)
+_UPSTREAM_DOWN = (
+    "it cannot reach the server",
+    "check that the server runs and that the proxy connects to it with HTTP/2. Behind a proxy that terminates TLS, "
+    "start the server with --insecure --token-file FILE",
+)
+_HTTP_STATUSES = {
+    "3": ("it redirects the call", "connect to the proxy's TLS port with --tls-ca system, and bypass any login page"),
+    "401": _DENIED,
+    "403": _DENIED,
+    "404": _NO_ROUTE,
+    "413": ("it limits the size of a request", "remove the limit; in nginx, set client_max_body_size 0"),
+    "429": ("it limits the rate of requests", "raise the proxy's rate limit for the workers"),
+    "5": _UPSTREAM_DOWN,
+}
+"""Explanation and hint for an HTTP status, keyed by the status or by its first digit."""
+_NO_HTTP2 = ("its TLS port does not offer HTTP/2", "enable HTTP/2 (ALPN h2) on the proxy's TLS port")
+_WEB_PAGE = ("it sent a response that is not gRPC, such as a web page", ProxyError.hint)
+_PROXY_SYMPTOMS = {
+    "NO_APPLICATION_PROTOCOL": _NO_HTTP2,
+    "selected ALPN property": _NO_HTTP2,
+    "invalid ALPN value": _NO_HTTP2,
+    "UNRECOGNIZED_NAME": ("it does not serve this host name", "connect to the name that the proxy is configured for"),
+    "Data frame with END_STREAM": _WEB_PAGE,
+    "No status received": _WEB_PAGE,
+    # Envoy and the service meshes that build on it answer with a gRPC status.
+    "no healthy upstream": _UPSTREAM_DOWN,
+    "upstream connect error": _UPSTREAM_DOWN,
+    "upstream request timeout": ("it limits the duration of a call", "in Envoy, set `timeout: 0s` on the route"),
+}
+"""Explanation and hint for the failures that a LOSCAR server never causes, keyed by a substring of gRPC's details."""
 MAX_DETAILS_LENGTH = 2000
 
 
@@ -55,25 +117,92 @@ def to_status(error: LoscarError) -> tuple[grpc.StatusCode, str]:
     return grpc.StatusCode[error.grpc_status], text
 
 
-def from_status(code: grpc.StatusCode, details: str | None) -> LoscarError:
+def from_status(code: grpc.StatusCode, details: str | None, target: str | None = None) -> LoscarError:
     """Return the error that a gRPC status represents.
 
-    A status that gRPC itself produced becomes an `AuthenticationError` for a TLS failure, a `ConnectError` if it is
-    transient, and a `ProtocolError` otherwise.
+    A status that does not come from a LOSCAR server becomes an `AuthenticationError` if the certificate is wrong, a
+    `ProxyError` if something else answered, and a `ConnectError` otherwise. The last two are retriable.
+
+    Args:
+        code: Code of the status.
+        details: Text of the status.
+        target: Address that was called. If it is given, a failure to connect names the HTTP proxy that was used.
     """
-    name, _, text = (details or "").partition(": ")
+    details = details or code.name.lower()
+    name, _, text = details.partition(": ")
     cls = _ERROR_CLASSES.get(name)
     if cls is not None:
         return cls(text)
-    for marker, reason in _TLS_FAILURES.items():
-        _, matched, rest = (details or "").partition(marker)
+    for marker, (reason, hint) in _TLS_FAILURES.items():
+        _, matched, rest = details.partition(marker)
         if matched:
             excerpt = (matched + rest).replace("Invalid certificate verification context", "").rstrip(": .OK")
-            return AuthenticationError(f"{reason} ({excerpt:.120})")
-    if code in _TRANSIENT_CODES:
-        error = ConnectError(_explain_connect_failure(details or code.name.lower()))
-        return error.with_hint(TLS_HINT) if CONNECTION_CLOSED_MESSAGE in str(error) else error
-    return ProtocolError(f"{code.name}: {details}")
+            return AuthenticationError(f"{reason} ({excerpt:.120})").with_hint(hint)
+    proxy_error = _explain_tunnel_failure(details, target) or _explain_foreign_answer(code, details)
+    if proxy_error is not None:
+        return proxy_error
+    if details == "Stream removed (Deadline Exceeded)":
+        error = ConnectError("connected, but no reply in time: the server is stuck, or a proxy is waiting for it")
+        return error.with_hint(_UPSTREAM_DOWN[1])
+    error = ConnectError(_explain_connect_failure(details))
+    may_require_tls = CONNECTION_CLOSED_MESSAGE in str(error) or NOT_GRPC_MESSAGE in str(error)
+    return error.with_hint(TLS_HINT) if may_require_tls else error
+
+
+def may_hide_status(error: LoscarError) -> bool:
+    """Return whether a stream's error may have replaced the status with which the peer refused the stream.
+
+    If a peer answers while the client is still writing, gRPC often reports the failed write or the reset that follows.
+    A unary call to the same peer gets the real status.
+    """
+    markers = ("Internal error from Core", "Stream removed", _WEB_PAGE[0])
+    return isinstance(error, ConnectError) and any(marker in str(error) for marker in markers)
+
+
+def release_calls(error: BaseException) -> None:
+    """Clear the local variables in an error's traceback, so that keeping the error does not keep a gRPC call alive.
+
+    A closed channel continues to reconnect for as long as one of its calls is referenced.
+    """
+    chained: BaseException | None = error
+    while chained is not None:
+        traceback.clear_frames(chained.__traceback__)
+        chained = chained.__context__
+
+
+def _explain_tunnel_failure(details: str, target: str | None) -> ProxyError | None:
+    """Return the error for a failure to connect to `target` through its HTTP proxy, or None for any other failure."""
+    if target is None or "," in target or (proxy := find_proxy(target)) is None:
+        return None
+    if (status := _TUNNEL_STATUS_PATTERN.search(details)) is not None:
+        return proxy.make_refusal_error(target, int(status[1]))
+    for marker in ("Connection refused", "Domain name not found", "No route to host", "Network is unreachable"):
+        if marker in details and _PEER_PATTERN.search(details):
+            return proxy.make_failure_error(target, marker)
+    return None
+
+
+def _explain_foreign_answer(code: grpc.StatusCode, details: str) -> ProxyError | None:
+    """Return the error for a status that neither a LOSCAR server nor a broken connection causes, or else None."""
+    symptom = next((marker for marker in _PROXY_SYMPTOMS if marker in details), None)
+    evidence = f"{code.name}: {details:.200}"
+    if (status := _HTTP_STATUS_PATTERN.search(details)) is not None:
+        evidence = f"HTTP {status[1]}"
+        reason, hint = _HTTP_STATUSES.get(status[1]) or _HTTP_STATUSES.get(status[1][0], _WEB_PAGE)
+    elif symptom is not None:
+        reason, hint = _PROXY_SYMPTOMS[symptom]
+        if _PEER_PATTERN.search(details):
+            evidence = symptom
+    elif code is grpc.StatusCode.UNIMPLEMENTED:
+        reason, hint = _NO_ROUTE
+    elif code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
+        reason, hint = _DENIED
+    elif code not in _TRANSIENT_CODES:
+        reason, hint = "it refuses the call", ProxyError.hint
+    else:
+        return None
+    text = f"something other than the server answered, probably a proxy: {reason} ({evidence})"
+    return ProxyError(text).with_hint(hint)
 
 
 def _explain_connect_failure(details: str) -> str:

@@ -21,9 +21,9 @@ from loscar_cli.commands.doctor import CheckWarning, check_certificate
 from loscar_cli.main import main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
-from loscar_proto.rpc.errors import TLS_HINT
+from loscar_proto.rpc.errors import TLS_HINT, UNTRUSTED_HINT
 
-EXTRA_HINTS = ["give an address of this machine, or 0.0.0.0 for all interfaces", TLS_HINT]
+EXTRA_HINTS = ["give an address of this machine, or 0.0.0.0 for all interfaces", TLS_HINT, UNTRUSTED_HINT]
 RunCheck = Callable[..., dict[str, Any]]
 
 

@@ -14,7 +14,7 @@ from loscar_core.errors import (
     ConfigError,
     ConnectError,
     LoscarError,
-    ProtocolError,
+    ProxyError,
     all_errors,
 )
 from loscar_proto.rpc.address import format_address, is_loopback, parse_address
@@ -46,10 +46,10 @@ def test_network_status_is_retriable(code: grpc.StatusCode) -> None:
     assert type(from_status(code, None)) is ConnectError
 
 
-def test_unimplemented_status_is_not_retriable() -> None:
+def test_unimplemented_status_is_attributed_to_a_proxy() -> None:
     error = from_status(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-    assert type(error) is ProtocolError
-    assert not error.retriable
+    assert type(error) is ProxyError
+    assert error.retriable
 
 
 @pytest.mark.parametrize(

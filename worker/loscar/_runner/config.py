@@ -20,7 +20,7 @@ class WorkerOptions:
         evaluation: The file to which the worker writes its model in evaluation rounds, for an evaluator process.
         run_id: The 16-byte ID of the run to join, or empty to join any run.
         token: The run's access token.
-        tls_ca: The certificate of the authority that signed the server's certificate.
+        tls_ca: The certificate of the authority that signed the server's certificate, or `system`.
         tls_cert: The worker's certificate, for mutual TLS.
         tls_key: The private key of `tls_cert`.
         insecure: Whether the token may be sent to another machine without TLS.

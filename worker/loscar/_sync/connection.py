@@ -69,7 +69,8 @@ from loscar_proto.convert.messages import decode_server_messages, encode_worker_
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
-from loscar_proto.rpc.errors import from_status
+from loscar_proto.rpc.errors import from_status, may_hide_status, release_calls
+from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.outbox import LazyMessage, Outbox, RateMeter
 
 T = TypeVar("T")
@@ -237,6 +238,7 @@ class Connection:
             try:
                 await self._run_stream(target, max(MIN_WAIT_S, retry.remaining_s))
             except LoscarError as error:
+                release_calls(error)
                 if not may_retry(error, has_joined=earlier_connections > 0):
                     raise
                 cause = error
@@ -259,13 +261,14 @@ class Connection:
             # The hello needs the checksums. Compute them in a thread, so that other sessions' heartbeats continue.
             await asyncio.to_thread(self.engine.anchor.checksums)
         for address in target.split(","):  # A join URL may list several addresses.
-            await register_server_address(*parse_address(address, "server"))
+            proxy = find_proxy(address)
+            await register_server_address(*((proxy.host, proxy.port) if proxy else parse_address(address, "server")))
         channel, metadata = await self._connect(target)
         call = channel.stream_stream(TRAIN_METHOD)(metadata=metadata)
         outbox = self._outbox = Outbox()
         self._send(self.engine.make_hello())
         tasks = [
-            asyncio.create_task(self._read(call, min(welcome_timeout_s, DEFAULT_LEASE_S)), name="read"),
+            asyncio.create_task(self._read(call, target, min(welcome_timeout_s, DEFAULT_LEASE_S)), name="read"),
             asyncio.create_task(self._write(call, outbox), name="write"),
             asyncio.create_task(self._send_heartbeats(), name="heartbeat"),
         ]
@@ -278,6 +281,10 @@ class Connection:
                 # The server ends the stream once it has read the last message, which canceling could lose.
                 await asyncio.wait(set(tasks[:2]), timeout=LEAVE_FLUSH_TIMEOUT_S)
             await self._raise_stream_error(tasks)
+        except ConnectError as error:
+            if not self.connected and may_hide_status(error):
+                await _raise_refusal(channel, metadata)
+            raise
         finally:
             self._outbox = None
             self.connected = False
@@ -320,7 +327,8 @@ class Connection:
         others = [self._probe_position(server) for server in self.servers if server != target]
         try:
             return max(await asyncio.wait_for(asyncio.gather(*others), PROBE_TIMEOUT_S))
-        except (LoscarError, grpc.RpcError, OSError, asyncio.TimeoutError):
+        except (LoscarError, grpc.RpcError, OSError, asyncio.TimeoutError) as error:
+            release_calls(error)
             return None
 
     async def _probe_position(self, server: str) -> Position:
@@ -344,7 +352,7 @@ class Connection:
             if task.done():
                 task.result()
 
-    async def _read(self, call: Any, timeout_s: float) -> None:
+    async def _read(self, call: Any, target: str, timeout_s: float) -> None:
         while True:
             read = asyncio.ensure_future(call.read())
             try:
@@ -359,7 +367,7 @@ class Connection:
             try:
                 data = read.result()
             except grpc.RpcError as error:
-                raise from_status(error.code(), error.details()) from None
+                raise from_status(error.code(), error.details(), target) from None
             except asyncio.CancelledError:
                 raise ConnectError("the call was cancelled") from None
             if data is grpc.aio.EOF:
@@ -471,6 +479,16 @@ class Connection:
             welcome = self.engine.welcome
             await asyncio.sleep(welcome.heartbeat_s if welcome else DEFAULT_HEARTBEAT_S)
             self.send_heartbeat()
+
+
+async def _raise_refusal(channel: grpc.aio.Channel, metadata: list[tuple[str, str]]) -> None:
+    """Make a unary call, and raise the error with which the peer refuses it. Return if there is no such answer."""
+    try:
+        await channel.unary_unary(STATUS_METHOD)(b"", metadata=metadata, timeout=PROBE_TIMEOUT_S)
+    except grpc.RpcError as rpc_error:
+        error = from_status(rpc_error.code(), rpc_error.details())
+        if type(error) is not ConnectError:
+            raise error from None
 
 
 def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:

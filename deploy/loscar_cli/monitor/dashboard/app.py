@@ -40,9 +40,9 @@ class Dashboard:
 
     def __init__(self, listen: str, security: ServerSecurity) -> None:
         host, port = parse_address(listen, OPTION_FLAG)
-        missing = check_server_security(host, security)
-        if missing is not None:
-            log.warning("the dashboard on %s is served without %s: anyone who reaches it can read it", host, missing)
+        warning = check_server_security(host, security)
+        if warning is not None:
+            log.warning("the dashboard on %s is served %s", host, warning)
         self._token = security.token
         self._local_only = is_loopback(host) and security.token is None
         self._tls = _make_tls_context(security)
