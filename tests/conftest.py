@@ -45,8 +45,9 @@ with contextlib.suppress(KeyError, AttributeError, ValueError):
     sys.meta_path.remove(sys.modules["sitecustomize"].FINDER)
 # Shells and nohup start background jobs with some signals ignored, which the tests' commands would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-for _ignored in (signal.SIGHUP, signal.SIGQUIT):
-    signal.signal(_ignored, signal.SIG_DFL)
+if sys.platform != "win32":
+    for _ignored in (signal.SIGHUP, signal.SIGQUIT):
+        signal.signal(_ignored, signal.SIG_DFL)
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.options import Option, iter_options
 from loscar_core.units import read_count, read_duration, read_size, write_count, write_duration
+from loscar_proto.system.files import read_user_text
 
 if TYPE_CHECKING:
     from loscar_core.protocol.config import RunConfig
@@ -273,7 +274,7 @@ def expand_config_file(arguments: Sequence[str]) -> list[str]:
     if parsed.config is None or not rest:
         return list(arguments)
     try:
-        settings = tomllib.loads(parsed.config.read_text(encoding="utf-8"))
+        settings = tomllib.loads(read_user_text(parsed.config))
     except (OSError, ValueError) as error:
         raise ConfigError(f"--config {parsed.config}: {getattr(error, 'strerror', None) or error}") from None
     return [rest[0], *to_arguments(settings), *rest[1:]]
@@ -447,7 +448,7 @@ def read_token(args: Namespace) -> str | None:
     text: str = args.token
     if args.token_file is not None:
         try:
-            text = args.token_file.read_text(encoding="utf-8").strip()
+            text = read_user_text(args.token_file).strip()
         except (OSError, UnicodeDecodeError) as error:
             reason = getattr(error, "strerror", None) or "not text"
             raise ConfigError(f"--token-file {args.token_file}: {reason}") from None

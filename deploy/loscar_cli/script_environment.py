@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from urllib.request import url2pathname
 
 from loscar._attach import startup
 from loscar_core.errors import ConfigError
+from loscar_proto.system.processes import has_loaded_library, list_open_files, list_process_tree
 
 log = logging.getLogger("loscar")
 
@@ -64,7 +64,7 @@ def _find_requirement(distribution: metadata.Distribution) -> str:
 def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) -> Iterator[threading.Event]:
     """Within this block, warn once if a process of the command loads PyTorch without the start-up hook.
 
-    The command keeps running, because that process may only prepare data. This needs Linux's `/proc`.
+    The command keeps running, because that process may only prepare data. Only Linux can detect this.
 
     Args:
         command_pid: The command's process, which is watched together with its descendants.
@@ -79,7 +79,7 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
     def watch() -> None:
         interval_s = MIN_POLL_INTERVAL_S
         while not stopped.wait(interval_s) and not has_joined():
-            if (pid := next(filter(_has_torch_without_hook, _process_tree(command_pid)), None)) is not None:
+            if (pid := next(filter(_has_torch_without_hook, list_process_tree(command_pid)), None)) is not None:
                 log.warning(
                     "process %d of the command has loaded PyTorch without LOSCAR, so it cannot join and would train "
                     "alone; %s",
@@ -99,27 +99,12 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
         thread.join()
 
 
-def _process_tree(root: int) -> list[int]:
-    """Return the ID of a process and those of its descendants."""
-    children: dict[int, list[int]] = {}
-    for directory in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, ValueError):  # The process may have ended.
-            _, parent, *_ = (directory / "stat").read_bytes().rpartition(b")")[2].split()
-            children.setdefault(int(parent), []).append(int(directory.name))
-    tree = [root]
-    for pid in tree:
-        tree.extend(children.pop(pid, ()))
-    return tree
-
-
 def _has_torch_without_hook(pid: int) -> bool:
-    process = Path(f"/proc/{pid}")
-
     def has_torch() -> bool:
-        return b"libtorch_python" in (process / "maps").read_bytes()
+        return has_loaded_library(pid, "libtorch_python")
 
     def has_hook() -> bool:
-        return any(os.path.realpath(file).endswith(HOOK_PATH_SUFFIX) for file in (process / "fd").iterdir())
+        return any(path.endswith(HOOK_PATH_SUFFIX) for path in list_open_files(pid))
 
     try:
         return has_torch() and not has_hook() and has_torch()  # The process may exit between two checks.

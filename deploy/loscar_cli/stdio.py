@@ -41,6 +41,8 @@ def best_effort_stream(stream: IO[str]) -> IO[str]:
     """
     if type(stream) is not io.TextIOWrapper:  # A replaced stream may have no file descriptor.
         return stream
+    if not isinstance(getattr(stream.buffer, "raw", stream.buffer), io.FileIO):
+        return stream  # A Windows console would show the UTF-8 that is written to its descriptor in another encoding.
     with contextlib.suppress(OSError):
         stream.flush()
     raw = _BestEffortFile(stream.fileno(), "w", closefd=False)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from typing import Any
 
 
@@ -13,7 +15,12 @@ def dumps(value: Any, indent: int = 0) -> str:
 
 
 def print_json(value: Any) -> None:
-    print(dumps(value), flush=True)
+    print_json_text(dumps(value))
+
+
+def print_json_text(text: str) -> None:
+    """Print serialized JSON in ASCII, so that it is valid even if the stream is not UTF-8, like a pipe on Windows."""
+    print(re.sub(r"[^\x00-\x7f]+", lambda match: json.dumps(match[0])[1:-1], text), flush=True)
 
 
 def _to_builtin(value: Any) -> Any:

@@ -7,13 +7,12 @@ import logging
 import signal
 from collections.abc import Callable
 
-import uvloop
-
 from loscar_cli import log_format
 from loscar_core.errors import ConfigError
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.address import format_address, parse_address
+from loscar_proto.system import event_loops
 
 log = logging.getLogger("loscar")
 
@@ -70,5 +69,5 @@ def main(listen: str, to: str, spec: str, seed: int) -> int:
             log.info(line)
 
     log_format.set_context(role="link")
-    uvloop.run(run_link(listen, to, spec, seed=seed, print_line=print_line))
+    event_loops.run(run_link(listen, to, spec, seed=seed, print_line=print_line))
     return 0

@@ -25,9 +25,9 @@ from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
+from loscar_proto.system.sockets import PeerAddress, close_connection, list_connections, normalize_peer
 from loscar_server.config import StreamLimits
 from loscar_server.rejected_calls import RejectionTable
-from loscar_server.sockets import PeerAddress, close_connection, list_connections, normalize_peer
 
 log = logging.getLogger("loscar.server")
 

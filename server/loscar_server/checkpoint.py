@@ -33,6 +33,7 @@ from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
 from loscar_proto.formats.model_file import encode_safetensors_header
 from loscar_proto.system.atomic_files import open_atomic, write_json
+from loscar_proto.system.files import lock_exclusively, sync_directory
 from loscar_proto.system.memory import allocate_file_backed
 
 log = logging.getLogger("loscar.server")
@@ -127,11 +128,7 @@ class CheckpointStore:
 
     def _take_lock(self) -> None:
         try:
-            import fcntl
-        except ImportError:  # This platform has no file locks.
-            return
-        try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_exclusively(self._lock)
         except OSError:
             os.close(self._lock)
             raise ConfigError(f"checkpoints in {self.directory}: another server uses this directory") from None
@@ -139,7 +136,8 @@ class CheckpointStore:
     @property
     def run_name(self) -> str | None:
         """Name of the run that last used this directory, or None if the directory is new."""
-        return os.pread(self._lock, _MAX_RUN_NAME_BYTES, 0).decode(errors="replace") or None
+        os.lseek(self._lock, 0, os.SEEK_SET)
+        return os.read(self._lock, _MAX_RUN_NAME_BYTES).decode(errors="replace") or None
 
     def set_run_name(self, run_name: str) -> None:
         """Record the run's name, so that `--resume` can find the run even before its first checkpoint.
@@ -149,7 +147,8 @@ class CheckpointStore:
         """
         if run_name != self.run_name:
             os.ftruncate(self._lock, 0)
-            os.pwrite(self._lock, run_name.encode(), 0)
+            os.lseek(self._lock, 0, os.SEEK_SET)
+            os.write(self._lock, run_name.encode())
 
     def close(self) -> None:
         """Release the directory for another server."""
@@ -212,7 +211,7 @@ class CheckpointStore:
             self._partial = None
         if partial is None or not _complete_partial(partial, path, header, arrays):
             self._write_making_space(path, header, arrays)
-        self._sync_directory()
+        sync_directory(self.directory)
         self._last_intact = path
         with contextlib.suppress(OSError):  # An outdated record only names an older checkpoint.
             write_json(self.directory / LATEST_FILE, {"name": path.name, "generation": state.config.generation})
@@ -242,13 +241,6 @@ class CheckpointStore:
         ):
             index = choose_checkpoint_to_prune([_term_and_round(path)[1] for path in paths])
             paths.pop(index).unlink(missing_ok=True)
-
-    def _sync_directory(self) -> None:
-        descriptor = os.open(self.directory, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
     def list_paths(self) -> list[Path]:
         """Return the paths of the checkpoints, newest first."""

@@ -33,6 +33,7 @@ from loscar_proto.rpc.auth import check_server_security
 from loscar_proto.rpc.channel import SERVER_OPTIONS, SERVICE_NAME, add_port
 from loscar_proto.system.memory import allocate_in_temp_file
 from loscar_proto.system.signals import ShutdownSignalHandler
+from loscar_proto.system.sockets import raise_connection_limit
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
@@ -41,7 +42,6 @@ from loscar_server.initial_model import InitialModelFile
 from loscar_server.progress_log import log_progress
 from loscar_server.resume import StartState, load_start_state
 from loscar_server.service import ParameterService
-from loscar_server.sockets import raise_connection_limit
 
 if TYPE_CHECKING:
     from loscar_server.metrics import ServerMetrics

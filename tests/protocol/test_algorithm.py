@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import numpy as np
@@ -179,7 +178,6 @@ def test_server_feeds_back_its_quantization_error_under_every_memory_policy(
     run.check_server(run.machine)  # Recomputes the global model and the residual from the contributions.
 
 
-@pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="needs file-backed arrays")
 @pytest.mark.parametrize(("policy", "in_file"), [("standard", False), ("large", True), ("very large", True)])
 def test_residual_of_a_large_model_is_kept_in_a_file(policy: str, in_file: bool, tmp_path: Path) -> None:
     limits = {"file_allocator": lambda size: allocate_file_backed(size, tmp_path)}

@@ -104,7 +104,7 @@ class AssignedBatchSampler:
         """Return the next batch as ranges of the shuffled dataset, waiting for the server if none are assigned."""
         client = self._client
         runner = client.primary_runner
-        started_s = time.monotonic()
+        started_s = time.perf_counter()
         has_waited = False
         while True:
             client.primary.mailbox.raise_if_failed()
@@ -113,7 +113,7 @@ class AssignedBatchSampler:
                 if self._cursor.should_request_samples():
                     runner.send_heartbeat()
                 if ranges is None:
-                    timed_out = time.monotonic() >= started_s + MAX_WAIT_FOR_SAMPLES_S
+                    timed_out = time.perf_counter() >= started_s + MAX_WAIT_FOR_SAMPLES_S
                     if timed_out or client.finished or not runner.connection.connected:
                         self._cursor.choose_samples_without_server()
                     else:
@@ -121,7 +121,7 @@ class AssignedBatchSampler:
                         self._condition.wait(POLL_INTERVAL_S)
             if ranges is not None:
                 if has_waited:
-                    client.record_wait(time.monotonic() - started_s)
+                    client.record_wait(time.perf_counter() - started_s)
                 return ranges
 
 

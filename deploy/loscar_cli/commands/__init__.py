@@ -154,6 +154,9 @@ COMMAND_GROUPS = {
 LAB_COMMANDS = frozenset({"simulate", "plan", "compare", "report", "link", "loadtest", "evaluate"})
 """The commands whose modules are in `loscar_lab.commands`."""
 
+UNIX_COMMANDS = frozenset({"server", "run", "loadtest", "link"})
+"""The commands that do not run on native Windows."""
+
 
 def silence_grpc_log() -> None:
     """Silence gRPC's log, which repeats a client error for every attempt. Call this before importing grpc."""

@@ -27,6 +27,8 @@ from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, ResourceError, VersionMismatchError
 from loscar_core.units import format_bytes
+from loscar_proto.system import require_unix
+from loscar_proto.system.files import is_accessible_to_others
 
 if TYPE_CHECKING:
     from loscar_proto.rpc.auth import ClientSecurity
@@ -135,6 +137,7 @@ def check_torch() -> str:
 def check_listen_address(address: str) -> str:
     from loscar_proto.rpc.address import check_port_free, parse_address
 
+    require_unix("`loscar server`")
     check_port_free(*parse_address(address, "--listen"))
     return f"{address} is free"
 
@@ -165,7 +168,7 @@ def check_certificate(path: Path, key: Path | None = None, ca: Path | None = Non
     if remaining.total_seconds() <= 0:
         raise AuthenticationError(f"{path} expired on {cert.not_valid_after_utc:%Y-%m-%d}")
     text = f"{path} is valid for {remaining.days} more days"
-    if key is not None and os.name == "posix" and key.stat().st_mode & 0o077:
+    if key is not None and is_accessible_to_others(key):
         raise CheckWarning(f"{text}; {key} can be read by others: chmod 600 {key}")
     if remaining.days < EXPIRY_WARNING_DAYS:
         raise CheckWarning(text)
@@ -190,9 +193,9 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
     async def query_status() -> str:
         client = AdminClient(address, security)
         try:
-            started = time.monotonic()
+            started = time.perf_counter()
             reply = await client.status()
-            elapsed_s = time.monotonic() - started
+            elapsed_s = time.perf_counter() - started
         finally:
             await client.close()
         if reply.protocol_version != PROTOCOL_VERSION:

@@ -27,10 +27,9 @@ def run(args: Namespace) -> int:
     silence_grpc_log()
     if args.config_from is not None:
         require_package("transformers", "huggingface", "--config-from")
-    import uvloop
-
     from loscar_cli.export.fetch import fetch
+    from loscar_proto.system import event_loops
 
-    return uvloop.run(
+    return event_loops.run(
         fetch(args.server, options.read_client_security(args), args.output, args.config_from, as_json=args.json)
     )

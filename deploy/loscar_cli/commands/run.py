@@ -33,10 +33,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     with exit_on_interrupt():
-        import uvloop  # noqa: F401 - Import it while Ctrl+C can still exit without cleanup.
-
         from loscar_cli.launch.local import execute_run
         from loscar_cli.monitor.trackers import check_trackers
+        from loscar_proto.system import event_loops  # noqa: F401 - Import it while Ctrl+C needs no cleanup.
 
         require_torch()
         on_ray = read_ray_options(args)

@@ -47,8 +47,6 @@ def run(args: Namespace) -> int:
     with exit_on_interrupt():
         import asyncio
 
-        import uvloop
-
         from loscar_cli.monitor.dashboard.app import open_dashboard
         from loscar_cli.monitor.prometheus import open_metrics_endpoint
         from loscar_cli.run_dir.server_writer import ServerRunWriter
@@ -62,6 +60,7 @@ def run(args: Namespace) -> int:
             issue_server_join_url,
         )
         from loscar_proto.rpc.join_url import JoinUrlIssuer
+        from loscar_proto.system import event_loops
         from loscar_proto.system.memory import tune_malloc_for_server
         from loscar_server.process import ServerProcess, serve
 
@@ -142,6 +141,6 @@ def run(args: Namespace) -> int:
                 await run_writer.finish(paused=paused)
             return paused
 
-        paused = uvloop.run(serve_and_write())
+        paused = event_loops.run(serve_and_write())
     # Exit as if killed by SIGTERM, so that a script or supervisor can see that the run has not finished.
     return 128 + signal.SIGTERM if paused else 0

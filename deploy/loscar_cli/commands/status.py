@@ -25,10 +25,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    import uvloop
-
     from loscar_cli.monitor.status_printer import show_status
     from loscar_cli.monitor.trackers import check_trackers
+    from loscar_proto.system import event_loops
 
     if not args.watch and (args.report_to or args.output is not None):
         raise ConfigError("--report-to and --output need --watch: they record the status over time")
@@ -37,7 +36,7 @@ def run(args: Namespace) -> int:
     trackers = args.report_to or ()
     check_trackers(trackers)
     security = options.read_client_security(args)
-    return uvloop.run(
+    return event_loops.run(
         show_status(
             args.server,
             security,

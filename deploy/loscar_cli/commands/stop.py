@@ -15,10 +15,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    import uvloop
-
     from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import AdminClient
+    from loscar_proto.system import event_loops
 
     async def stop() -> None:
         client = AdminClient(server, options.read_client_security(args))
@@ -28,6 +27,6 @@ def run(args: Namespace) -> int:
             await client.close()
 
     server = parse_server(args.server, "--server")
-    uvloop.run(stop())
+    event_loops.run(stop())
     print("the run will stop after the current round")
     return 0

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import signal
-import subprocess
 import sys
 import tempfile
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
@@ -130,6 +128,7 @@ def run_command(args: Namespace) -> int:
     from loscar._attach.script_report import ScriptReport
     from loscar_cli.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
     from loscar_cli.script_results.summary import log_final_model, resolve_model_path
+    from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
     from loscar_proto.system.signals import ShutdownSignalHandler
 
     task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
@@ -142,7 +141,7 @@ def run_command(args: Namespace) -> int:
     servers = join_options.pop("servers")
     join_options["metadata"] = parse_metadata(join_options["metadata"])
     join_options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}
-    with tempfile.TemporaryDirectory(prefix="loscar-") as temp_dir:
+    with tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True) as temp_dir:
         joined_marker = Path(temp_dir) / "joined"
         attach_config = {
             "options": {
@@ -170,16 +169,12 @@ def run_command(args: Namespace) -> int:
         if (token := options.read_token(args)) is not None:
             environment["LOSCAR_TOKEN"] = token
         try:
-            process = subprocess.Popen(args.command, env=environment)
+            process = start_command(args.command, environment)
         except OSError as error:
             raise ConfigError(f"{args.command[0]}: {error.strerror}") from None
 
-        def forward_signal(signum: signal.Signals, _: bool) -> None:
-            if signum != signal.SIGINT:  # The terminal already sends SIGINT to the child.
-                process.send_signal(signum)
-
         with (
-            ShutdownSignalHandler(forward_signal),
+            ShutdownSignalHandler(lambda number, _: forward_signal(process, number)),
             warn_about_missing_hook(process.pid, joined_marker.exists) as lacks_hook,
         ):
             status = process.wait()
@@ -191,4 +186,4 @@ def run_command(args: Namespace) -> int:
             # If a LoscarError ended the script, the file contains the error's exit code.
             status = int(joined_marker.read_text(encoding="utf-8") or status)
         log_final_model(ScriptReport(joined_marker.parent), succeeded=status == 0)
-    return 128 - status if status < 0 else status
+    return to_exit_status(status)

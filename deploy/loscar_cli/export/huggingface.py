@@ -86,7 +86,7 @@ def save_pretrained(source: Path, output: Path, layout: Layout, vector: Floats, 
     for file in sorted(source.glob(f"{prefix}model*.safetensors")):  # A large model has several files.
         source_tensors |= load_file(file)
     index = source / f"{weights}.index.json"
-    listed = source_tensors.keys() | (json.loads(index.read_text())["weight_map"].keys() if index.is_file() else set())
+    listed = source_tensors.keys() | (json.loads(index.read_bytes())["weight_map"].keys() if index.is_file() else set())
     if is_peft:
         omitted = {spec.name for spec in layout.buffers} - source_tensors.keys() if source_tensors else ()
         tensors = _with_prompt(source, {name: value for name, value in tensors.items() if name not in omitted})

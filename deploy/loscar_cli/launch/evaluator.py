@@ -7,7 +7,6 @@ down the workers. If it falls behind, it skips to the latest complete evaluation
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from collections import Counter
@@ -24,6 +23,7 @@ from loscar_core.errors import LoscarError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.log_rotation import append_to_series
+from loscar_proto.system.processes import lower_priority
 
 SNAPSHOT_POLL_INTERVAL_S = 0.05
 SNAPSHOT_TIMEOUT_S = 5.0
@@ -115,7 +115,7 @@ class LiveEvaluator:
 def main() -> int:
     settings = init_child_process()
     data_dir = settings.get("data_dir")
-    os.nice(19)
+    lower_priority()
     import torch
 
     torch.set_num_threads(1)

@@ -428,7 +428,7 @@ def execute_run(
     Raises:
         LoscarError: If the run fails. The run directory contains the logs.
     """
-    import uvloop
+    from loscar_proto.system import event_loops
 
     args = plan.args
     run_dir = RunDirectory(args.output)
@@ -444,7 +444,7 @@ def execute_run(
 
     try:
         with ShutdownSignalHandler(run.shutdown.on_signal):
-            summary = uvloop.run(run_with_progress())
+            summary = event_loops.run(run_with_progress())
             summary.update(evaluate_model(run_dir.model, args.task, args.data_dir))
             with BestEffortWrites(str(run_dir.summary)):
                 run_dir.write_summary(summary)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 import sys
 import threading
 from collections.abc import Mapping
@@ -24,6 +23,7 @@ from loscar_cli.log_format import FORMAT_ENV_VAR
 from loscar_core.backports import tomllib
 from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.log_rotation import rotate_if_large
+from loscar_proto.system.processes import terminate_self
 
 TERMINATE_TIMEOUT_S = 10.0
 
@@ -129,8 +129,6 @@ def exit_with_parent() -> None:
         with contextlib.suppress(OSError, ValueError):
             while os.read(0, 4096):
                 pass
-        os.kill(os.getpid(), signal.SIGTERM)
-        threading.Event().wait(TERMINATE_TIMEOUT_S)
-        os.kill(os.getpid(), signal.SIGKILL)
+        terminate_self(TERMINATE_TIMEOUT_S)
 
     threading.Thread(target=watch, name="parent", daemon=True).start()

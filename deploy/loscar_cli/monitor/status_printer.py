@@ -14,6 +14,7 @@ from loscar_cli.monitor.status_text import DEPARTURE_REASONS
 from loscar_cli.monitor.terminal import WatchDisplay
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
 from loscar_cli.run_dir.writer import RUNS_DIR
+from loscar_cli.strict_json import print_json_text
 from loscar_core.errors import ConnectError
 from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import RunStatus
@@ -59,7 +60,7 @@ async def show_status(
             finally:
                 trackers.close()
         elif as_json:
-            print(to_json(status), flush=True)
+            print_json_text(to_json(status))
         else:
             console = make_console(sys.stdout)
             console.print(status_table(status, console.width, verbose=verbose))
@@ -76,7 +77,7 @@ async def _watch(
         while True:
             finished = status.phase == "finished"
             if as_json:
-                print(to_json(status), flush=True)
+                print_json_text(to_json(status))
             display.show(status, last=finished)
             if status.elapsed_s >= 0:
                 trackers.record(status)

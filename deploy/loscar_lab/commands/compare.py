@@ -18,6 +18,7 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_lab.commands.simulate import simulation_plan
+from loscar_proto.system import require_unix
 from loscar_proto.system.atomic_files import write_json
 
 if TYPE_CHECKING:
@@ -72,6 +73,8 @@ def run(args: Namespace) -> int:
     from loscar_lab.compare import comparison
     from loscar_lab.compare.table import ComparisonProgress, print_tables
 
+    if not args.simulate:
+        require_unix("`loscar compare` without --simulate")
     require_package("torch", "lab")
     require_package("matplotlib", "lab")
     target_loss = options.read_target_loss(args)

@@ -35,10 +35,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    import uvloop
-
     from loscar_lab.loadtest.options import LoadTestOptions
     from loscar_lab.loadtest.report import format_capacity, format_result, max_workers_within, run_load_tests
+    from loscar_proto.system import event_loops
     from loscar_proto.system.memory import tune_malloc_for_training
 
     tune_malloc_for_training()  # as real workers do
@@ -59,7 +58,7 @@ def run(args: Namespace) -> int:
         print(f"the server's CPU and memory are not measured without psutil; {install_hint('lab')}", file=sys.stderr)
     if args.output is not None:
         _create_output_dir(args.output)
-    results = uvloop.run(run_load_tests(plans, options.read_client_security(args), limit_s))
+    results = event_loops.run(run_load_tests(plans, options.read_client_security(args), limit_s))
     report: dict[str, Any] = results[0]
     if is_series:
         limit = {} if args.limit is None else {"limit_s": limit_s, "max_workers": max_workers_within(results, limit_s)}

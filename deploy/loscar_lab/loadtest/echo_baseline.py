@@ -10,9 +10,9 @@ from itertools import starmap
 from typing import Any
 
 import grpc
-import uvloop
 
 from loscar_proto.rpc.channel import CLIENT_OPTIONS, SERVER_OPTIONS
+from loscar_proto.system import event_loops
 
 METHOD = "/loscar.v1.Echo/Echo"
 EXIT_TIMEOUT_S = 10.0
@@ -112,4 +112,4 @@ async def measure_echo(
 
 
 if __name__ == "__main__":
-    uvloop.run(serve_streams(_echo))
+    event_loops.run(serve_streams(_echo))

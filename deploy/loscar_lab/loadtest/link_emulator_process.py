@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 
-import uvloop
-
 from loscar_cli.launch.processes import init_child_process
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxyGroup
+from loscar_proto.system import event_loops
 
 
 async def _serve(host: str, port: int, link: str, workers: int) -> None:
@@ -20,4 +19,4 @@ async def _serve(host: str, port: int, link: str, workers: int) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(_serve(**init_child_process()))
+    event_loops.run(_serve(**init_child_process()))

@@ -17,6 +17,7 @@ from loscar_proto.rpc.join_url import (
     is_join_url,
     read_join_url,
 )
+from loscar_proto.system.sockets import describe_os_error
 
 
 def parse_address(text: str, option: str) -> tuple[str, int]:
@@ -135,12 +136,6 @@ def make_listen_error(option: str, host: str, port: int, error: OSError) -> Port
         case errno.EACCES:
             return listen_error.with_hint("ports below 1024 require privileges: choose a higher port")
     return listen_error
-
-
-def describe_os_error(error: OSError) -> str:
-    """Return the operating system's plain message for an error."""
-    # Libraries extend the system's message, so look it up again. Resolver errors have negative numbers.
-    return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
 
 
 def is_private(host: str) -> bool:

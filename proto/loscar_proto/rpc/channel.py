@@ -14,7 +14,7 @@ from functools import partial
 import grpc
 
 from loscar_core.errors import ConnectError, JoinUrlError
-from loscar_proto.rpc.address import describe_os_error, parse_address
+from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import (
     ClientSecurity,
     ServerSecurity,
@@ -30,6 +30,7 @@ from loscar_proto.rpc.join_url import (
     JoinUrl,
     compute_fingerprint,
 )
+from loscar_proto.system.sockets import describe_os_error
 
 SERVICE_NAME = "loscar.v1.ParameterServer"
 TRAIN_METHOD = f"/{SERVICE_NAME}/Train"

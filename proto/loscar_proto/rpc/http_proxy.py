@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 from urllib.parse import quote, unquote, urlsplit
 
 from loscar_core.errors import ConfigError, ProxyError
-from loscar_proto.rpc.address import describe_os_error, format_address, is_loopback, parse_address
+from loscar_proto.rpc.address import format_address, is_loopback, parse_address
+from loscar_proto.system.sockets import describe_os_error
 
 _CREDENTIALS_HINT = (
     "set grpc_proxy=http://USER:PASSWORD@HOST:PORT, with special characters percent-encoded; the proxy must accept "

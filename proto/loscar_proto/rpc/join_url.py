@@ -20,6 +20,7 @@ from pathlib import Path
 
 from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
 from loscar_proto.system.atomic_files import append_lines, open_atomic, open_to_append, write_atomic
+from loscar_proto.system.files import read_user_text
 
 SCHEME = "loscar://"
 CERTIFICATE_HOSTNAME = "loscar"
@@ -73,7 +74,7 @@ def read_join_url(path: Path) -> str:
         ConfigError: The file cannot be read or contains no join URL.
     """
     try:
-        parsed = re.search(rf"{SCHEME}[^\s'\"]+", path.read_text(encoding="utf-8"))
+        parsed = re.search(rf"{SCHEME}[^\s'\"]+", read_user_text(path))
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
     if parsed is None:

@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import BinaryIO, cast
 
 from loscar_core.errors import ResourceError
+from loscar_proto.system.files import replace_file
 
 log = logging.getLogger("loscar")
 
@@ -28,7 +29,7 @@ def open_atomic(
 
     Args:
         path: Final path of the file.
-        mode: Permissions before the umask is applied.
+        mode: Permissions before the umask is applied. On Windows, the file inherits those of its directory.
         temp_path: Temporary path on the same file system. The default, PATH.part, is safe for one writer at a time.
         keep_existing: Whether to keep the contents of an existing temporary file instead of truncating it.
 
@@ -40,13 +41,13 @@ def open_atomic(
             yield cast(BinaryIO, device)
         return
     temp_path = temp_path or path.with_name(path.name + ".part")
-    flags = os.O_WRONLY | os.O_CREAT | (0 if keep_existing else os.O_TRUNC)
+    flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0) | (0 if keep_existing else os.O_TRUNC)
     try:
         with open(os.open(temp_path, flags, mode), "wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        temp_path.replace(path)
+        replace_file(temp_path, path)
     except BaseException:
         with contextlib.suppress(OSError):
             temp_path.unlink()

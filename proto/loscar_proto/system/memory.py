@@ -16,6 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from loscar_proto.system.files import reserve_space
+
 # Parameters of `mallopt`, from glibc's malloc.h.
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
@@ -30,18 +32,18 @@ def allocate_file_backed(size: int, directory: Path | str) -> NDArray[np.float32
         The array, or None if it would take more than a third of the free disk space or the space cannot be reserved.
     """
     num_bytes = 4 * size
-    with contextlib.suppress(OSError, AttributeError):
+    with contextlib.suppress(OSError):
         if shutil.disk_usage(directory).free > 3 * num_bytes:
             with tempfile.TemporaryFile(dir=directory) as file:
-                # Reserve the space now: writing to a sparse mapping on a full disk would kill the process.
-                os.posix_fallocate(file.fileno(), 0, num_bytes)
+                reserve_space(file, num_bytes)
                 return np.asarray(np.memmap(file, np.float32, "r+", shape=size))
     return None
 
 
 def _temporary_directory() -> str:
     """Return a temporary directory that is probably on a disk. /tmp is often in memory, especially in containers."""
-    return os.environ.get("TMPDIR") or os.environ.get("LOSCAR_WORKER_CHECKPOINT_DIR") or "/var/tmp"
+    configured = os.environ.get("TMPDIR") or os.environ.get("LOSCAR_WORKER_CHECKPOINT_DIR")
+    return configured or (tempfile.gettempdir() if sys.platform == "win32" else "/var/tmp")
 
 
 def allocate_in_temp_file(size: int) -> NDArray[np.float32] | None:
@@ -52,7 +54,7 @@ def allocate_in_temp_file(size: int) -> NDArray[np.float32] | None:
 def allocate_in_temp_file_or_warn(size: int) -> NDArray[np.float32] | None:
     """Allocate `size` float32 values in a temporary file. If there is no space, warn once and return None."""
     array = allocate_in_temp_file(size)
-    if array is None and hasattr(os, "posix_fallocate"):
+    if array is None:
         _warn_no_space_once(_temporary_directory())
     return array
 

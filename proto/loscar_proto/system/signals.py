@@ -18,8 +18,10 @@ received through its process group.
 _INTERACTIVE_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 """Signals that a user repeats to force an immediate exit."""
 
-_SYSTEM_SIGNAL_NAMES = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGPWR")
-"""Signals that can repeat automatically, so repeats are ignored. For example, SIGXCPU is sent every second."""
+_SYSTEM_SIGNAL_NAMES = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGPWR", "SIGBREAK")
+"""Signals whose repeats are ignored, because some repeat automatically: SIGXCPU, for example, is sent every second.
+Windows has only SIGBREAK, which is Ctrl+Break.
+"""
 
 
 class ShutdownSignalHandler:

@@ -1,33 +1,43 @@
-"""Lists and closes the server's TCP connections through the process's file descriptors.
+"""Lists and closes the TCP connections of gRPC through the process's file descriptors.
 
 gRPC for Python can neither list connections nor close a single one; it only limits their total number. To gRPC, a
 socket that is shut down here appears to have been closed by the peer.
+
+Windows cannot list a process's sockets. A server there could not close the connections of clients that never
+authenticate, which is why it needs WSL.
 """
 
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
-import resource
 import socket
+import sys
 from collections.abc import Iterable, Iterator
 
 PeerAddress = tuple[str, int]
 """IP address and port of a connection's remote end."""
 
 MAX_OPEN_FILES = 1 << 16
+MACOS_OPEN_MAX = 10240
+"""The number of open files that macOS always permits. It may reject more, although its hard limit is infinite."""
 RESERVED_FILE_DESCRIPTORS = 128
 """File descriptors kept for checkpoints, logs, metrics and the dashboard."""
 
 
 def raise_connection_limit() -> int:
     """Raise the limit on open files as far as allowed, and return the number of connections that it permits."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = hard if 0 <= hard < MAX_OPEN_FILES else MAX_OPEN_FILES
-    if 0 <= soft < target:
-        with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
-            soft = target
+    soft = MAX_OPEN_FILES
+    if sys.platform != "win32":
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        for target in (hard if 0 <= hard < MAX_OPEN_FILES else MAX_OPEN_FILES, MACOS_OPEN_MAX):
+            if 0 <= soft < target:
+                with contextlib.suppress(OSError, ValueError):
+                    resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
+                    soft = target
     num_files = soft if 0 <= soft < MAX_OPEN_FILES else MAX_OPEN_FILES
     return num_files - min(RESERVED_FILE_DESCRIPTORS, num_files // 2)
 
@@ -47,15 +57,20 @@ def _borrow_socket(descriptor: int) -> Iterator[socket.socket]:
         borrowed.detach()
 
 
+def _list_descriptors() -> Iterable[int]:
+    """Return the file descriptors of this process and possibly further numbers, or nothing on Windows."""
+    if sys.platform == "win32":
+        return ()
+    try:
+        return map(int, os.listdir("/dev/fd"))
+    except OSError:  # Listing the directory needs a free descriptor.
+        return range(os.sysconf("SC_OPEN_MAX"))
+
+
 def list_connections(port: int) -> dict[PeerAddress, int]:
     """Return the file descriptor of each peer that is connected to `port` of this process."""
-    descriptors: Iterable[str | int]
-    try:
-        descriptors = os.listdir("/dev/fd")
-    except OSError:  # Listing the directory needs a free descriptor.
-        descriptors = range(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
     connections = {}
-    for descriptor in map(int, descriptors):
+    for descriptor in _list_descriptors():
         # Many descriptors are not connected sockets, and some are closed during the scan.
         with contextlib.suppress(OSError, IndexError), _borrow_socket(descriptor) as connection:
             if connection.getsockname()[1] == port:
@@ -68,3 +83,42 @@ def close_connection(descriptor: int, peer: PeerAddress) -> None:
     with contextlib.suppress(OSError, IndexError), _borrow_socket(descriptor) as connection:
         if normalize_peer(*connection.getpeername()[:2]) == peer:
             connection.shutdown(socket.SHUT_RDWR)
+
+
+_peers_to_close_after_fork: set[PeerAddress] = set()
+
+
+def close_in_forked_children(peers: Iterable[PeerAddress]) -> None:
+    """Make each child that is forked from now on close its copies of the sockets that are connected to `peers`."""
+    _peers_to_close_after_fork.update(normalize_peer(*peer) for peer in peers)
+
+
+def _close_inherited_sockets() -> None:
+    """Redirect the descriptors to /dev/null rather than free them, because the child's gRPC may close them too."""
+    if not _peers_to_close_after_fork:
+        return
+    gc.freeze()  # Collecting the parent's gRPC objects would crash, because their threads do not exist here.
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for descriptor in _list_descriptors():
+        with contextlib.suppress(OSError):  # The descriptor is not a connected socket.
+            inherited = socket.socket(fileno=descriptor)
+            try:
+                is_ip = inherited.family in (socket.AF_INET, socket.AF_INET6)
+                host, port = inherited.getpeername()[:2] if is_ip else ("", 0)
+            finally:
+                inherited.detach()
+            if normalize_peer(host, port) in _peers_to_close_after_fork:
+                os.dup2(devnull, descriptor, inheritable=False)
+    os.close(devnull)
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork, and its child processes inherit no sockets.
+    os.register_at_fork(after_in_child=_close_inherited_sockets)
+
+
+def describe_os_error(error: OSError) -> str:
+    """Return the operating system's plain message for an error."""
+    # On Windows, `errno` is too coarse: a refused connection, for example, would be an "invalid argument".
+    if getattr(error, "winerror", None) or not error.errno or error.errno < 0:  # Resolver errors are negative.
+        return error.strerror or str(error)
+    return os.strerror(error.errno)  # Libraries extend the system's message, so look it up again.

@@ -22,10 +22,10 @@ from loscar_core.protocol.messages import Goodbye, Heartbeat, LeaveReason, Welco
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_worker_message
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
+from loscar_proto.system.sockets import normalize_peer
 from loscar_server import admission
 from loscar_server.admission import AdmissionInterceptor
 from loscar_server.config import StreamLimits
-from loscar_server.sockets import normalize_peer
 
 SHORT_TIMEOUTS_SCRIPT = Path(__file__).resolve().parents[2] / "harness" / "short_timeouts.py"
 DIMENSION = 6_000_000

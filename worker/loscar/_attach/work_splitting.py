@@ -127,7 +127,7 @@ class WorkSplitter:
         self._skip_timer = _PassTimer()
         self._running_timer: _PassTimer | None = None
         self._pass_started_s = 0.0
-        self._joined_s = time.monotonic()
+        self._joined_s = time.perf_counter()
         self._min_lookahead_s = MIN_LOOKAHEAD_S
         self._num_computed = 0
         self._steps_without_work = 0
@@ -186,19 +186,19 @@ class WorkSplitter:
         self._running_timer = None
 
     def _busy_s(self) -> float:
-        return time.monotonic() - self._session.idle_s
+        return time.perf_counter() - self._session.idle_s
 
     def _wait_for_assignment(self) -> bool:
         """Return whether the next micro-batch is this worker's. This waits only if the server has not said so yet."""
         table, client = self._table, self._client
-        started_s = time.monotonic()
+        started_s = time.perf_counter()
         has_waited = has_warned = False
         with table.condition:
             while (is_own := self._cursor.begin_next()) is None:
                 client.primary.mailbox.raise_if_failed()
                 if client.status.run_finished or self._session.closed or self._session.draining:
                     return False
-                if not has_warned and not client.connected and time.monotonic() > started_s + OUTAGE_WARNING_S:
+                if not has_warned and not client.connected and time.perf_counter() > started_s + OUTAGE_WARNING_S:
                     has_warned = True
                     log.warning("training pauses until the server is reachable and assigns further micro-batches")
                 self._request_more()
@@ -208,7 +208,7 @@ class WorkSplitter:
             if 2 * queued * self._compute_timer.mean_s < self._lookahead_s and 2 * queued < MAX_QUEUED_MICRO_BATCHES:
                 self._request_more()
         if has_waited:
-            waited_s = time.monotonic() - started_s
+            waited_s = time.perf_counter() - started_s
             client.record_wait(waited_s)
             self._min_lookahead_s = min(max(self._min_lookahead_s, 4 * waited_s), MAX_REGULAR_LOOKAHEAD_S)
         return is_own
@@ -221,7 +221,7 @@ class WorkSplitter:
 
     @property
     def _lookahead_s(self) -> float:
-        regular_s = LOOKAHEAD_RUN_FRACTION * (time.monotonic() - self._joined_s)
+        regular_s = LOOKAHEAD_RUN_FRACTION * (time.perf_counter() - self._joined_s)
         network_s = max(self._min_lookahead_s, 4 * (self._client.rtt_s or 0.0))
         compute_s = self._compute_timer.mean_s
         slow_start_s = self._num_computed * compute_s  # The first estimates of the speeds are rough.

@@ -8,7 +8,6 @@ step count and a CRC that reveals incomplete writes.
 
 from __future__ import annotations
 
-import os
 import struct
 import zlib
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ import numpy as np
 
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_proto.system.atomic_files import open_atomic
+from loscar_proto.system.files import reserve_space
 
 _HEADER = struct.Struct("<QdQI4x")  # round, run time in s, steps, CRC-32 of the values
 _VALUES_OFFSET = 64  # offset of the values in a slot; aligned
@@ -55,9 +55,7 @@ class EvalSnapshotWriter:
     def __init__(self, path: Path, size: int) -> None:
         self._slot_bytes = _VALUES_OFFSET + 4 * size
         with open_atomic(path) as file:
-            file.truncate(NUM_SNAPSHOTS_PER_FILE * self._slot_bytes)
-            if hasattr(os, "posix_fallocate"):  # Otherwise a full disk would later kill the process with SIGBUS.
-                os.posix_fallocate(file.fileno(), 0, NUM_SNAPSHOTS_PER_FILE * self._slot_bytes)
+            reserve_space(file, NUM_SNAPSHOTS_PER_FILE * self._slot_bytes)
         self._map = np.memmap(path, np.uint8, "r+")
         self._next_slot = 0
 

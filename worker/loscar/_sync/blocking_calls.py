@@ -142,7 +142,7 @@ class Participant:
     def _wait(self, versions: MailboxVersions) -> None:
         """Block until the I/O thread has queued work newer than `versions`, for at most `WAIT_POLL_INTERVAL_S`."""
         client = self.client
-        timeout_s = min(WAIT_POLL_INTERVAL_S, max(0.0, self._deadline_s - time.monotonic()))
+        timeout_s = min(WAIT_POLL_INTERVAL_S, max(0.0, self._deadline_s - time.perf_counter()))
         client.record_wait(wait_for_change(versions, timeout_s))
         if client.primary.drain_started or client.in_final_round:  # Without steps, nothing else logs the progress.
             self._wait_log = self._wait_log or WaitLogger(client)
@@ -150,7 +150,7 @@ class Participant:
 
     @property
     def _should_stop_waiting(self) -> bool:
-        return self._interrupted or time.monotonic() >= self._deadline_s
+        return self._interrupted or time.perf_counter() >= self._deadline_s
 
     def _require_local_model(self) -> None:
         """Check that updates can be merged into the model.
@@ -190,7 +190,7 @@ class Participant:
 
     def _wait_for_mean(self, future: Future[NDArray[Any]]) -> NDArray[Any]:
         """Wait for the result of an all-reduce. If the session ends first, raise its error."""
-        started_s = time.monotonic()
+        started_s = time.perf_counter()
         try:
             while True:
                 wait({future}, ALL_REDUCE_POLL_S)
@@ -204,7 +204,7 @@ class Participant:
                 if self.client.primary_runner.ended:
                     raise ServerLostError("the run has finished, and no server is left for the all-reduce")
         finally:
-            self.client.record_wait(time.monotonic() - started_s)
+            self.client.record_wait(time.perf_counter() - started_s)
 
     # --- The global model and saved states ------------------------------------------------------------------
 
@@ -265,7 +265,7 @@ class Participant:
     def drain(self, timeout_s: float) -> bool:
         self._require_local_model()
         self._interrupted = False  # An interrupt that ended the training loop must not end the drain as well.
-        self._deadline_s = time.monotonic() + timeout_s
+        self._deadline_s = time.perf_counter() + timeout_s
         self.client.start_drain(leave_when_drained=True)
         return self._wait_until_drained()
 
@@ -283,7 +283,7 @@ class Participant:
         client = self.client
         if not self.is_open:
             raise SessionFailedError("finish() after the session was closed, or in a forked process")
-        self._deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        self._deadline_s = math.inf if timeout_s is None else time.perf_counter() + timeout_s
         client.start_drain(leave_when_drained=False)
         config = client.status.config
         if config is not None and config.final_round is FinalRound.NONE:

@@ -99,7 +99,7 @@ class Communicator:
         send: Callable[[Iterable[WorkerMessage]], None],
         call_soon: Callable[[Callable[[], None]], None],
         call_later: Callable[[float, Callable[[], None]], object],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.perf_counter,
         observer: SyncObserver | None = None,
         condition: threading.Condition | None = None,
     ) -> None:

@@ -159,7 +159,7 @@ class Connection:
         if self._outbox is not None:
             self.download_progress = self.engine.download_progress
             report = replace(self._make_report(), rtt_s=self.rtt_s)
-            heartbeat = self.engine.make_heartbeat(time.monotonic_ns(), report)
+            heartbeat = self.engine.make_heartbeat(time.perf_counter_ns(), report)
             data = self.data_cursors.make_report(heartbeat.timestamp_ns)
             self._send(replace(heartbeat, data=data, micro_batches=self.data_cursors.report_micro_batches()))
 
@@ -413,7 +413,7 @@ class Connection:
                 case SendMessage(message):
                     self._send(message)
                 case HeartbeatAcked(timestamp_ns, data, micro_batches):
-                    self.rtt_s = (time.monotonic_ns() - timestamp_ns) / 1e9
+                    self.rtt_s = (time.perf_counter_ns() - timestamp_ns) / 1e9
                     if micro_batches is not None:
                         self.data_cursors.on_micro_batches(micro_batches)
                     if self.data_cursors.on_reply(timestamp_ns, data):

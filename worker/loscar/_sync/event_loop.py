@@ -12,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
-import gc
 import os
 import socket
 import threading
 
-import uvloop
+from loscar_proto.system.event_loops import new_event_loop
+from loscar_proto.system.sockets import close_in_forked_children
 
 STOP_TIMEOUT_S = 5.0
 
@@ -26,7 +26,7 @@ class EventLoopThread:
     """An event loop that runs on a daemon thread until stopped."""
 
     def __init__(self) -> None:
-        self.loop = uvloop.new_event_loop()
+        self.loop = new_event_loop()
         self.pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="loscar", daemon=True)
         self._thread.start()
@@ -56,36 +56,8 @@ def get_shared_loop() -> asyncio.AbstractEventLoop:
         return _shared.loop
 
 
-_server_addresses: set[tuple[str, int]] = set()
-
-
 async def register_server_address(host: str, port: int) -> None:
     """Remember a server's IP addresses, so that a forked child can recognize and close the sockets to it."""
     with contextlib.suppress(OSError):  # The connection attempt reports the error.
         results = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        _server_addresses.update((str(address[0]), int(address[1])) for *_, address in results)
-
-
-def _close_inherited_sockets() -> None:
-    """Close a forked child's copies of the sockets to the servers.
-
-    The descriptors are redirected to /dev/null rather than freed, because the child's copy of gRPC may close them too.
-    """
-    if not _server_addresses:
-        return
-    gc.freeze()  # Collecting the parent's gRPC objects would crash, because their threads do not exist here.
-    devnull = os.open(os.devnull, os.O_RDWR)
-    for descriptor in map(int, os.listdir("/dev/fd")):
-        with contextlib.suppress(OSError):  # The descriptor is not a connected socket.
-            inherited = socket.socket(fileno=descriptor)
-            try:
-                is_ip = inherited.family in (socket.AF_INET, socket.AF_INET6)
-                host, port = inherited.getpeername()[:2] if is_ip else ("", 0)
-            finally:
-                inherited.detach()
-            if (host.removeprefix("::ffff:"), port) in _server_addresses:
-                os.dup2(devnull, descriptor, inheritable=False)
-    os.close(devnull)
-
-
-os.register_at_fork(after_in_child=_close_inherited_sockets)
+        close_in_forked_children((str(address[0]), int(address[1])) for *_, address in results)

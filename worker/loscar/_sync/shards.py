@@ -315,7 +315,7 @@ class ShardedClient(ShardedSync):
         hooks: SessionHooks,
     ) -> None:
         condition = threading.Condition()
-        stats = TrainingStats(time.monotonic, describe_device(flat_model.storages[0].device))
+        stats = TrainingStats(time.perf_counter, describe_device(flat_model.storages[0].device))
         self._runners: list[ConnectionRunner] = []
         shards = []
         for index, options in enumerate(servers):

@@ -238,8 +238,8 @@ def wait_for_change(versions: MailboxVersions, timeout_s: float) -> float:
 
     `versions` pairs each queue with the last seen value of its change counter. All queues must share one condition.
     """
-    started = time.monotonic()
+    started = time.perf_counter()
     condition = versions[0][0].condition
     with condition:
         condition.wait_for(lambda: any(mailbox.version != version for mailbox, version in versions), timeout_s)
-    return time.monotonic() - started
+    return time.perf_counter() - started

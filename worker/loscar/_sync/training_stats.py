@@ -92,7 +92,7 @@ class TrainingStats:
     """The counters and timers of one worker.
 
     Attributes:
-        clock: Returns monotonic time in seconds.
+        clock: Returns monotonic time in seconds. `time.monotonic` is too coarse: on Windows, it ticks every 16 ms.
         device: Name of the device that holds the model, or an empty string if it is unknown.
         steps: Number of optimizer steps taken.
         idle_s: Seconds for which the training thread waited for a server.

@@ -55,12 +55,19 @@ def _install_hint(settings: dict[str, Any]) -> str:
     if list(sys.version_info[:2]) < settings["min_python"]:
         major, minor = settings["min_python"]
         return f"LOSCAR needs Python {major}.{minor} or newer, but the script uses {sys.version.split()[0]}"
-    python, requirement = shlex.quote(sys.executable), shlex.quote(settings["requirement"])
+    python, requirement = _quote(sys.executable), _quote(settings["requirement"])
     if importlib.util.find_spec("pip") is not None:
         return f"run: {python} -m pip install {requirement}"
     if shutil.which("uv"):
         return f"run: uv pip install --python {python} {requirement}"
     return f"run: {python} -m ensurepip && {python} -m pip install {requirement}"
+
+
+def _quote(word: str) -> str:
+    """Quote a word for the user's shell. Windows' command prompt knows only double quotes."""
+    if sys.platform == "win32":  # noqa: TID251 - This module cannot import LOSCAR.
+        return f'"{word}"' if " " in word else word
+    return shlex.quote(word)
 
 
 def _exit(status: object = None, /) -> NoReturn:

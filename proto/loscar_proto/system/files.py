@@ -1,0 +1,93 @@
+"""File operations that differ between Linux, macOS and Windows."""
+
+from __future__ import annotations
+
+import codecs
+import mmap
+import os
+import sys
+import time
+from pathlib import Path
+from typing import IO
+
+REPLACE_TIMEOUT_S = 5.0
+REPLACE_RETRY_INTERVAL_S = 0.05
+
+
+def read_user_text(path: Path) -> str:
+    """Read a text file that a user has written, in UTF-8 or with a byte order mark.
+
+    Windows PowerShell writes UTF-16 for `>`, and some editors on Windows put a byte order mark before UTF-8.
+
+    Raises:
+        OSError: The file cannot be read.
+        UnicodeDecodeError: The file is not text.
+    """
+    content = path.read_bytes()
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return content.decode("utf-16" if is_utf16 else "utf-8-sig")
+
+
+def replace_file(source: Path, target: Path) -> None:
+    """Rename `source` to `target` atomically. Raises `OSError` on failure.
+
+    Windows rejects this while another process has either file open, as virus scanners briefly do with every new file.
+    There, the call therefore tries again for up to `REPLACE_TIMEOUT_S`.
+    """
+    deadline_s = time.monotonic() + REPLACE_TIMEOUT_S
+    while True:
+        try:
+            source.replace(target)
+            return
+        except PermissionError:
+            if sys.platform != "win32" or target.is_dir() or time.monotonic() >= deadline_s:
+                raise
+        time.sleep(REPLACE_RETRY_INTERVAL_S)
+
+
+def reserve_space(file: IO[bytes], num_bytes: int) -> None:
+    """Extend an empty file to `num_bytes` without writing to it, so that it can be mapped into memory.
+
+    Writing to a mapping of a sparse file kills the process if the disk is full. Linux and Windows prevent that by
+    allocating the space now. On macOS, the file stays sparse.
+
+    Args:
+        file: A file that is open for reading and writing.
+        num_bytes: The file's new size, at least 1.
+
+    Raises:
+        OSError: The disk is full.
+    """
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(file.fileno(), 0, num_bytes)
+    elif os.name == "nt":
+        mmap.mmap(file.fileno(), num_bytes).close()  # `truncate` would write zeros, which takes seconds.
+    else:
+        file.truncate(num_bytes)
+
+
+def sync_directory(directory: Path) -> None:
+    """Write a directory's entries to disk, except on Windows, which cannot. Raises `OSError` on failure."""
+    if sys.platform != "win32":
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def lock_exclusively(descriptor: int) -> None:
+    """Lock an open file until it is closed. Does nothing on Windows, where the server does not run.
+
+    Raises:
+        OSError: Another process holds the lock.
+    """
+    if sys.platform != "win32":
+        import fcntl
+
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def is_accessible_to_others(path: Path) -> bool:
+    """Return whether a file's mode lets other users access it. Always False on Windows, which has no such modes."""
+    return sys.platform != "win32" and bool(path.stat().st_mode & 0o077)

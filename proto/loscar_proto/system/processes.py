@@ -1,0 +1,79 @@
+"""Starts, signals and inspects processes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+WINDOWS_CONTROL_C_EXIT = 0xC000013A
+"""The exit code of a Windows process that Ctrl+C or Ctrl+Break has ended."""
+
+
+def start_command(command: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    """Start the program that a shell would find for a command line. Raises `OSError` if that fails."""
+    program, *arguments = command
+    if sys.platform == "win32":
+        # Windows searches the directory of this process's executable before PATH. In a virtual environment, `python`
+        # would therefore be the base interpreter, which has none of the environment's packages.
+        program = shutil.which(program) or program
+    return subprocess.Popen([program, *arguments], env=environment)
+
+
+def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals) -> None:
+    """Send a signal that this process has received to its child, unless the terminal has already done so."""
+    # On Windows, all signals come from the console, which sends them to each of its processes.
+    if sys.platform != "win32" and number != signal.SIGINT:
+        process.send_signal(number)
+
+
+def to_exit_status(returncode: int) -> int:
+    """Convert a child's `returncode` to a value for `sys.exit`. A signal becomes 128 plus its number, as in a shell."""
+    if returncode == WINDOWS_CONTROL_C_EXIT:
+        return 128 + signal.SIGINT
+    if returncode >= 1 << 31:  # Windows reports a crash as an unsigned number, but `sys.exit` takes a signed one.
+        return returncode - (1 << 32)
+    return 128 - returncode if returncode < 0 else returncode
+
+
+def terminate_self(timeout_s: float) -> None:
+    """Send SIGTERM to this process, and kill it if it still runs after `timeout_s`. Windows kills it at once."""
+    os.kill(os.getpid(), signal.SIGTERM)
+    if sys.platform != "win32":
+        time.sleep(timeout_s)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def lower_priority() -> None:
+    """Give this process the lowest CPU priority. Does nothing on Windows."""
+    if sys.platform != "win32":
+        os.nice(19)
+
+
+def list_process_tree(root: int) -> list[int]:
+    """Return the ID of a process and, on Linux only, those of its descendants."""
+    children: dict[int, list[int]] = {}
+    for directory in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, ValueError):  # The process may have ended.
+            _, parent, *_ = (directory / "stat").read_bytes().rpartition(b")")[2].split()
+            children.setdefault(int(parent), []).append(int(directory.name))
+    tree = [root]
+    for pid in tree:
+        tree.extend(children.pop(pid, ()))
+    return tree
+
+
+def has_loaded_library(pid: int, name: str) -> bool:
+    """Return whether a process maps a file whose path contains `name`. Raises `OSError` except on Linux."""
+    return name.encode() in Path(f"/proc/{pid}/maps").read_bytes()
+
+
+def list_open_files(pid: int) -> list[str]:
+    """Return the paths of the files that a process has open. Raises `OSError` except on Linux."""
+    return [os.path.realpath(file) for file in Path(f"/proc/{pid}/fd").iterdir()]
