@@ -17,6 +17,7 @@ LIBRARIES := .venv-libraries
 PROGRAMS := .venv-programs
 PYTHON310 ?= python3.10
 VENV310 := .venv-python310
+WINE_VENV := .venv-wine
 GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
@@ -26,7 +27,7 @@ COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose 
 up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: speedup release run test test-integrations test-deployment test-slow test-all test-long test-python310 test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types proto clean
+.PHONY: speedup release run test test-integrations test-deployment test-slow test-all test-long test-python310 test-wine test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types types-platforms proto clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
@@ -49,7 +50,7 @@ test-slow: $(VENV)/dev.stamp $(PROTO_VENV)/stamp
 # Everything that an ordinary Linux machine can test; about an hour. Container tests are skipped without an engine.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
-test-all: test test-slow compose-test
+test-all: test types-platforms test-slow compose-test
 
 # Tests that take minutes, or need a browser, Ray, systemd, Slurm or many training libraries.
 test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
@@ -65,6 +66,11 @@ test-python310: $(VENV)/test.stamp
 	$(VENV310)/bin/python -m pytest tests/integration/test_attach.py tests/e2e/test_recovery.py \
 		-k "unmodified_scripts_join or exit_handler_knows or server_crash_loses" $(ARGS)
 	$(BIN)/python -m pytest tests/e2e/test_python310.py $(ARGS)
+
+# Windows workers under Wine against a Linux server, and then the tests of the Windows job in the GitHub workflow.
+test-wine: $(VENV)/test.stamp $(WINE_VENV)/stamp
+	$(BIN)/python -m pytest tests/platforms -k wine $(ARGS)
+	tests/platforms/wine.sh python -m pytest -m "not long" tests/platforms $(ARGS) </dev/null
 
 # Tests and a benchmark that need a GPU. For a machine without a network see tests/gpu/pack.sh.
 test-gpu: $(VENV)/dev.stamp
@@ -152,6 +158,10 @@ lint: $(VENV)/test.stamp
 types: $(VENV)/test.stamp
 	$(BIN)/mypy --num-workers 2
 
+# Finds uses of functions and constants that Windows or macOS lack.
+types-platforms: $(VENV)/test.stamp
+	for platform in win32 darwin; do $(BIN)/mypy --platform $$platform --cache-dir .mypy_cache/$$platform || exit; done
+
 proto: $(PROTO_VENV)/stamp
 	$(PROTO_VENV)/bin/python proto/generate.py $(GENERATED)
 
@@ -195,6 +205,10 @@ $(PROTO_VENV)/stamp: Makefile
 	$(PROTO_VENV)/bin/python -m pip install --quiet --no-compile '$(PROTO_TOOLS)' 'setuptools<81'
 	touch $@
 
+$(WINE_VENV)/stamp: pyproject.toml constraints.txt tests/platforms/wine.sh
+	tests/platforms/wine.sh --install </dev/null
+	touch $@
+
 # This environment takes several gigabytes.
 $(LIBRARIES)/stamp: pyproject.toml constraints.txt examples/libraries/requirements.txt
 	$(PYTHON) -m venv $(LIBRARIES)
@@ -208,4 +222,4 @@ $(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
 	touch $@
 
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(WINE_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

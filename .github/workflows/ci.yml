@@ -30,3 +30,20 @@ jobs:
           cache-dependency-path: constraints.txt
       # The container tests kill processes and drop packets, which requires root.
       - run: sudo env "PATH=$PATH" bash .ci/run ${{ matrix.make-arguments }}
+  platforms:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-latest, macos-latest]
+    name: ${{ matrix.os }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: python -m pip install --constraint constraints.txt --editable ".[lab,metrics]" hypothesis pytest pytest-timeout
+      - run: python -m pytest -m "not long" tests/platforms

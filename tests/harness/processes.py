@@ -155,6 +155,9 @@ class Processes:
         self._started: list[Process] = []
         directory.mkdir(parents=True, exist_ok=True)
 
+    def start(self, *command: str, cwd: Path | None = None, **environment: str) -> Process:
+        return self._start(Process, command, cwd, environment)
+
     def python(self, *arguments: str, cwd: Path | None = None, **environment: str) -> Process:
         return self._start(Process, [sys.executable, *arguments], cwd, environment)
 

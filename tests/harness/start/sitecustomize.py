@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import importlib.abc
 import importlib.machinery
+import os
 import sys
 from types import ModuleType
 from typing import Any
@@ -66,3 +67,6 @@ class Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
 FINDER = Finder()
 sys.meta_path.insert(0, FINDER)
+
+if "IMITATED_SYSTEM" in os.environ:
+    importlib.import_module("imitated_system").imitate(os.environ["IMITATED_SYSTEM"])
