@@ -29,6 +29,7 @@ TLS_PROXIES: dict[str, StartProxy] = {
 }
 TCP_PROXIES: dict[str, StartProxy] = {
     "nginx": RealProxies.nginx_stream,
+    "nginx-sni": lambda proxies, upstream: proxies.nginx_stream(upstream, "loscar"),
     "haproxy": lambda proxies, upstream: proxies.haproxy(upstream, "tcp", "check inter 100ms"),
     "ssh-L": lambda proxies, upstream: proxies.ssh_tunnel(upstream, "-L"),
     "ssh-R": lambda proxies, upstream: proxies.ssh_tunnel(upstream, "-R"),

@@ -110,12 +110,15 @@ class RealProxies:
         else:
             self._write("unrouted", "")
 
-    def nginx_stream(self, upstream: str) -> RealProxy:
-        """Start nginx as a TCP proxy."""
+    def nginx_stream(self, upstream: str, server_name: str | None = None) -> RealProxy:
+        """Start nginx as a TCP proxy. With `server_name`, it forwards only TLS connections that ask for this name."""
         if not NGINX_STREAM_MODULE.exists():
             pytest.skip("needs libnginx-mod-stream")
         address = free_address()
         block = f"stream {{ server {{ listen {address}; proxy_pass {upstream}; }} }}"
+        if server_name is not None:
+            block = f"""stream {{ map $ssl_preread_server_name $target {{ {server_name} {upstream}; }}
+                server {{ listen {address}; ssl_preread on; proxy_pass $target; }} }}"""
         return self._nginx(address, block, f"load_module {NGINX_STREAM_MODULE};")
 
     def _nginx(self, address: str, block: str, head: str = "") -> RealProxy:

@@ -158,9 +158,9 @@ UNIX_COMMANDS = frozenset({"server", "run", "loadtest", "link"})
 """The commands that do not run on native Windows."""
 
 
-def silence_grpc_log() -> None:
-    """Silence gRPC's log, which repeats a client error for every attempt. Call this before importing grpc."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+def silence_grpc_log(verbosity: str = "NONE") -> None:
+    """Limit gRPC's log, which repeats an error for every connection attempt. Call this before importing grpc."""
+    os.environ.setdefault("GRPC_VERBOSITY", verbosity)
 
 
 def download_task_data(args: Namespace) -> None:

@@ -9,6 +9,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from loscar_cli import log_format, options
+from loscar_cli.commands import silence_grpc_log
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
@@ -42,6 +43,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
+    silence_grpc_log("ERROR")  # gRPC would log a failed TLS handshake for every HTTP health check of a proxy.
     log_format.set_context(role="server")
     sys.stdout = best_effort_stream(sys.stdout)
     with exit_on_interrupt():

@@ -17,7 +17,7 @@ from loscar_proto.convert.fields import layout_from_pb
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, connect
-from loscar_proto.rpc.errors import from_status
+from loscar_proto.rpc.errors import from_rpc_error
 
 CALL_TIMEOUT_S = 10.0
 
@@ -60,7 +60,7 @@ class AdminClient:
         try:
             reply: pb.StatusReply = await call(pb.StatusRequest(), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
-            raise from_status(error.code(), error.details(), self._target) from None
+            raise from_rpc_error(error, self._target) from None
         return from_json(reply.json)
 
     async def stop(self, reason: str) -> None:
@@ -71,7 +71,7 @@ class AdminClient:
         try:
             await call(pb.StopRequest(reason=reason), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
-            raise from_status(error.code(), error.details(), self._target) from None
+            raise from_rpc_error(error, self._target) from None
 
     async def fetch_model(self) -> FetchedModel:
         """Download the global model. Raises `MalformedMessageError` if the stream is incomplete."""
@@ -98,7 +98,7 @@ class AdminClient:
                 values[filled : filled + chunk_values.size] = chunk_values
                 filled += chunk_values.size
         except grpc.RpcError as error:
-            raise from_status(error.code(), error.details(), self._target) from None
+            raise from_rpc_error(error, self._target) from None
         if layout is None or filled != values.size:
             raise MalformedMessageError(f"the model ended after {filled} of {values.size} values")
         return FetchedModel(layout, position, values[: layout.num_parameters], values[layout.num_parameters :])

@@ -149,6 +149,16 @@ def from_status(code: grpc.StatusCode, details: str | None, target: str | None =
     return error.with_hint(TLS_HINT) if may_require_tls else error
 
 
+def from_rpc_error(rpc_error: grpc.aio.AioRpcError, target: str | None = None) -> LoscarError:
+    """Return the error that a failed call represents, like `from_status`, and also recognize a proxy by its headers."""
+    error = from_status(rpc_error.code(), rpc_error.details(), target)
+    # A proxy can be configured to answer with any gRPC status. Unlike a LOSCAR server, it names its software.
+    software = next((value for key, value in rpc_error.trailing_metadata() or () if key == "server"), None)
+    if type(error) is ConnectError and software is not None:
+        return _make_foreign_error(*_UPSTREAM_DOWN, evidence=f"{software:.50}: {error!s:.200}")
+    return error
+
+
 def may_hide_status(error: LoscarError) -> bool:
     """Return whether a stream's error may have replaced the status with which the peer refused the stream.
 
@@ -201,6 +211,10 @@ def _explain_foreign_answer(code: grpc.StatusCode, details: str) -> ProxyError |
         reason, hint = "it refuses the call", ProxyError.hint
     else:
         return None
+    return _make_foreign_error(reason, hint, evidence)
+
+
+def _make_foreign_error(reason: str, hint: str, evidence: str) -> ProxyError:
     text = f"something other than the server answered, probably a proxy: {reason} ({evidence})"
     return ProxyError(text).with_hint(hint)
 

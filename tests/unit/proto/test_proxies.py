@@ -9,6 +9,7 @@ import socket
 import socketserver
 import ssl
 import threading
+import time
 import weakref
 from base64 import b64encode
 from collections.abc import Callable, Iterator
@@ -26,7 +27,7 @@ from loscar._sync import connection
 from loscar_cli.tls.join_urls import load_join_url_issuer
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, JoinUrlError, ProxyError
 from loscar_core.server.status import RunStatus
-from loscar_proto.rpc.address import parse_server
+from loscar_proto.rpc.address import parse_address, parse_server
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import SYSTEM_CA, ClientSecurity, ServerSecurity, check_server_security
 from loscar_proto.rpc.channel import TERMINATING_PROXY_HINT
@@ -76,7 +77,7 @@ def get_status(target: str, ca: Path | None = None) -> RunStatus:
 # --- Answers that are not the server's ---
 
 
-def answer_with(status: int) -> Callable[[socket.socket], None]:
+def answer_with(status: int, headers: dict[str, str] | None = None) -> Callable[[socket.socket], None]:
     """Return a handler that answers like a web server. It resets streams, as if their status had been lost."""
 
     def handle(client: socket.socket) -> None:
@@ -91,6 +92,9 @@ def answer_with(status: int) -> Callable[[socket.socket], None]:
                 stream = int.from_bytes(head[5:], "big")
                 if head[3] == 1 and b"/Train" in payload:
                     send(3, 0, stream, bytes(4))  # RST_STREAM
+                elif head[3] == 1 and headers is not None:
+                    fields = [f"\0{len(key):c}{key}{len(value):c}{value}".encode() for key, value in headers.items()]
+                    send(1, 5, stream, b"\x08\x03%d" % status + b"".join(fields))  # HEADERS that end the stream.
                 elif head[3] == 1:
                     send(1, 4, stream, b"\x08\x03%d" % status)  # HEADERS with only `:status`.
                     send(0, 1, stream, b"<html></html>")  # The last DATA frame.
@@ -106,6 +110,12 @@ def test_http_answer_is_explained_and_retriable(status: int) -> None:
     assert connection.may_retry(raised.value)
 
 
+def test_grpc_status_of_a_proxy_is_recognized_by_its_server_header() -> None:
+    headers = {"server": "nginx", "content-type": "application/grpc", "grpc-status": "14", "grpc-message": "later"}
+    with serving(answer_with(200, headers)) as address, pytest.raises(ProxyError, match=r"\(nginx: later\)"):
+        get_status(address)
+
+
 @pytest.mark.parametrize("code", grpc.StatusCode)
 def test_every_status_without_an_error_name_is_retriable(code: grpc.StatusCode) -> None:
     assert from_status(code, "denied: by policy").retriable
@@ -114,7 +124,13 @@ def test_every_status_without_an_error_name_is_retriable(code: grpc.StatusCode) 
 
 @pytest.mark.slow
 def test_new_worker_retries_404_until_its_timeout_and_names_the_status() -> None:
-    with serving(answer_with(404)) as address, pytest.raises(ConnectError, match=r"within 2 s: .*HTTP 404") as raised:
+    """The proxy is so far away that the attempt at the deadline gets no answer."""
+
+    def answer_slowly(client: socket.socket) -> None:
+        time.sleep(0.2)
+        answer_with(404)(client)
+
+    with serving(answer_slowly) as address, pytest.raises(ConnectError, match=r"within 2 s: .*HTTP 404") as raised:
         loscar.join(address, nn.Linear(2, 2), connect_timeout_s=2)
     assert "route the path" in raised.value.hint
 
@@ -269,6 +285,19 @@ def test_idle_connection_is_closed_without_a_rejection(processes: Processes) -> 
         grpc.channel_ready_future(channel).result(DEADLINE_S)
         server.wait_for_output("made no authenticated call")
     assert "rejected" not in server.err
+
+
+@pytest.mark.slow
+def test_http_health_check_at_tls_port_is_not_logged(
+    processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("GRPC_VERBOSITY", raising=False)
+    program = ("-u", "-m", "loscar_cli")  # A forked command would have gRPC's log turned off already.
+    server = processes.server("--advertise", "localhost", "--credentials-dir", str(tmp_path), program=program)
+    with socket.create_connection(parse_address(server.address, "")) as client, contextlib.suppress(ConnectionError):
+        client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        client.recv(100)
+    assert "Handshake" not in server.err
 
 
 @pytest.mark.slow

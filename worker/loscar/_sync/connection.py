@@ -69,7 +69,7 @@ from loscar_proto.convert.messages import decode_server_messages, encode_worker_
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
-from loscar_proto.rpc.errors import from_status, may_hide_status, release_calls
+from loscar_proto.rpc.errors import from_rpc_error, from_status, may_hide_status, release_calls
 from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.outbox import LazyMessage, Outbox, RateMeter
 
@@ -228,13 +228,15 @@ class Connection:
         retry = self._retry
         retry.restart()
         attempt = 0
+        cause: LoscarError | None = None
         while not self._leaving.is_set():
             servers = self.servers  # Another thread may replace the attribute.
             target = servers[attempt % len(servers)]
             self.engine.set_addresses(has_other_servers=len(servers) > 1, is_fallback_address=target != servers[0])
             attempt += 1
             earlier_connections = retry.num_connections
-            cause: LoscarError = ConnectError("the server ended the stream")
+            earlier_cause = cause
+            cause = ConnectError("the server ended the stream")
             try:
                 await self._run_stream(target, max(MIN_WAIT_S, retry.remaining_s))
             except LoscarError as error:
@@ -242,6 +244,9 @@ class Connection:
                 if not may_retry(error, has_joined=earlier_connections > 0):
                     raise
                 cause = error
+                is_cut_short = retry.remaining_s <= 0 and retry.num_connections == earlier_connections
+                if is_cut_short and earlier_cause is not None and str(error).startswith("no message from the server"):
+                    cause = earlier_cause  # The last attempt had too little time to get the same answer again.
             if self._leaving.is_set():
                 return
             if retry.num_connections > earlier_connections:
@@ -367,7 +372,7 @@ class Connection:
             try:
                 data = read.result()
             except grpc.RpcError as error:
-                raise from_status(error.code(), error.details(), target) from None
+                raise from_rpc_error(error, target) from None
             except asyncio.CancelledError:
                 raise ConnectError("the call was cancelled") from None
             if data is grpc.aio.EOF:
@@ -486,7 +491,7 @@ async def _raise_refusal(channel: grpc.aio.Channel, metadata: list[tuple[str, st
     try:
         await channel.unary_unary(STATUS_METHOD)(b"", metadata=metadata, timeout=PROBE_TIMEOUT_S)
     except grpc.RpcError as rpc_error:
-        error = from_status(rpc_error.code(), rpc_error.details())
+        error = from_rpc_error(rpc_error)
         if type(error) is not ConnectError:
             raise error from None
 
