@@ -366,7 +366,8 @@ void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
 
     for (auto& [device_tensor, cpu] : given) {
-        if (device_tensor.sizes() == cpu.sizes()) continue;
+        // mse_loss, for example, grows its output and then shrinks it again, which moves only the storage.
+        if (device_tensor.sizes() == cpu.sizes() && device_tensor.storage().data() == cpu.storage().data()) continue;
         Tensor grown = on_device(cpu);  // The kernel has resized an output.
         writes.push_back(grown.data_ptr());
         device_tensor.unsafeGetTensorImpl()->set_storage_keep_dtype(grown.storage());
