@@ -8,6 +8,9 @@ from decimal import Decimal
 
 from loscar_core.errors import ConfigError
 
+MIN_BANDWIDTH_LIMIT = 4000.0
+"""Lowest `--max-bandwidth` in bytes per second. Below it, single messages would outlast the timeouts."""
+
 _NUMBER = re.compile(r"([-+]?(?:\d[\d_]*\.?\d*|\.\d+)(?:e[-+]?\d{1,3})?)\s*([a-z/]*)", re.ASCII | re.IGNORECASE)
 
 # Units are matched case-insensitively.
@@ -50,6 +53,21 @@ def read_rate(what: str, text: str) -> float:
     """Parse a rate such as `20mbit` or `2MB/s` into bytes per second. Raise ConfigError, naming `what`, if invalid."""
     units = "bit, kbit, mbit or gbit, or B/s, kB/s, MB/s or GB/s"
     return float(_parse_quantity(what, text, _RATES, f"a rate such as 20mbit (units: {units})"))
+
+
+def parse_bandwidth_limit(limit: str | float) -> float:
+    """Convert a rate such as `20mbit`, or a number of bytes per second, into bytes per second.
+
+    Raises:
+        ConfigError: If the text is not a rate, or the limit is not finite or is below `MIN_BANDWIDTH_LIMIT`.
+    """
+    bytes_per_s = read_rate("a bandwidth limit", limit) if isinstance(limit, str) else float(limit)
+    if not MIN_BANDWIDTH_LIMIT <= bytes_per_s < math.inf:
+        given = repr(limit) if isinstance(limit, str) else f"{limit} bytes per second"
+        raise ConfigError(
+            f"a bandwidth limit must be finite and at least {write_rate(MIN_BANDWIDTH_LIMIT)}, got {given}"
+        )
+    return bytes_per_s
 
 
 def _format_exactly(amount: float, units: dict[str, Decimal], names: tuple[str, ...]) -> str:

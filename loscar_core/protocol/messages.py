@@ -134,6 +134,8 @@ class Hello:
         inclusion: The last update that the global model includes from each process of this worker.
         probed_position: Position of the run at the worker's other addresses, or (0, 0) if none of them hosts it. None
             if an address did not reply, or if this process has not probed them yet.
+        uses_receipts: Whether both sides of the stream send `Receipt` messages.
+        is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
     """
 
     protocol_version: int
@@ -160,6 +162,8 @@ class Hello:
     elapsed_s: float = 0.0
     inclusion: dict[bytes, InclusionEntry] = field(default_factory=dict)
     probed_position: Position | None = None
+    uses_receipts: bool = False
+    is_bandwidth_limited: bool = False
 
     @property
     def has_model_state(self) -> bool:
@@ -311,6 +315,28 @@ class SnapshotChunk:
         values, deflated = pack(self.values)
         return replace(self, values=values, deflated_size=deflated)
 
+    def split(self, max_bytes: int) -> list[SnapshotChunk]:
+        """Return this uncompressed chunk as chunks with at most `max_bytes` of values each, which share its memory."""
+        values = memoryview(self.values)
+        step = max_bytes // 4
+        return [
+            replace(self, offset=self.offset + start, values=values[4 * start : 4 * (start + step)])
+            for start in range(0, len(values) // 4, step)
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """Confirms the messages that have arrived on a stream, for flow control. It is sent in either direction.
+
+    Attributes:
+        received_bytes: Total serialized size of all messages up to and including some message.
+        timestamp_ns: Time at which that message was accepted, on a monotonic clock of the receiver.
+    """
+
+    received_bytes: int
+    timestamp_ns: int
+
 
 @dataclass(frozen=True, slots=True)
 class Ready:
@@ -386,6 +412,7 @@ WorkerMessage = (
     | Leave
     | SnapshotHeader
     | AllReduceChunk
+    | Receipt
 )
 
 
@@ -606,4 +633,5 @@ ServerMessage = (
     | Goodbye
     | SnapshotChunk
     | AllReduceResult
+    | Receipt
 )

@@ -58,7 +58,10 @@ class ServerLimits:
     start_delay_s: float = option(5.0, "without --min-workers, start this long after the last join", "TIME", minimum=0)
     worker_timeout_s: float = option(15.0, "remove a worker that is silent for this long", "TIME", exclusive_minimum=0)
     round_timeout_s: float = option(
-        120.0, "maximum time that a round waits for one worker", "TIME", exclusive_minimum=0
+        120.0,
+        "maximum time that a round waits for one worker (at the end: for its next data)",
+        "TIME",
+        exclusive_minimum=0,
     )
     recovery_timeout_s: float = option(
         60.0, "maximum wait for disconnected workers, after a restart and at the end", "TIME", minimum=0

@@ -36,6 +36,7 @@ from loscar_core.protocol.messages import (
     LeaveReason,
     LogMessage,
     Ready,
+    Receipt,
     ResyncRequest,
     SnapshotChunk,
     SnapshotHeader,
@@ -322,6 +323,8 @@ class ServerStateMachine(ServerState):
         match message:
             case Heartbeat():
                 self._on_heartbeat(member, message)
+            case Receipt():  # The transport has checked that it confirms new data.
+                member.stats.record_transfer(self.now)
             case StopRun():
                 self._on_stop_request(member, message)
             case Leave():

@@ -24,6 +24,7 @@ from loscar_core.errors import (
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status
+from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.system.sockets import PeerAddress, close_connection, list_connections, normalize_peer
 from loscar_server.config import StreamLimits
@@ -60,12 +61,14 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         limits: Limits on streams and joins.
 
     Attributes:
+        bandwidth: The limit that all worker streams and model downloads share.
         num_fetches: Number of model downloads in progress.
         revoked_names: Names of the revoked join URLs, refreshed every few seconds by `monitor_connections`.
     """
 
     def __init__(self, token: str | JoinUrlIssuer | None, limits: StreamLimits) -> None:
         self.limits = limits
+        self.bandwidth = BandwidthLimit(limits.max_bandwidth)
         self.rejections = RejectionTable()
         self._token = token
         self._streams_by_host: Counter[str] = Counter()
@@ -229,6 +232,8 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if write_task.cancelled() or not write_task.done():
             await self.reject(context, slow_reader_error(self.limits.stall_timeout_s))
         write_task.result()
+        now = time.monotonic()
+        await asyncio.sleep(self.bandwidth.outgoing.charge(len(data), now) - now)
 
 
 def slow_reader_error(seconds: float) -> RejectedError:

@@ -8,6 +8,7 @@ from pathlib import Path
 from loscar_core.options import DEFAULT_SERVER, option
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
+from loscar_core.units import parse_bandwidth_limit
 from loscar_proto.rpc.auth import ServerSecurity
 
 
@@ -16,11 +17,15 @@ class StreamLimits:
     """Limits that protect a server from misbehaving clients. Fields defined with `option` are command-line options.
 
     Attributes:
+        max_bandwidth: Limit in bytes per second, or None.
         max_fetches: Maximum number of concurrent model downloads, from all hosts together.
         hello_timeout_s: Time within which a stream must send `Hello`, and a connection must make an authenticated call.
         stall_timeout_s: Time after which a stream is closed if its peer reads nothing.
     """
 
+    max_bandwidth: float | None = option(
+        None, "limit the traffic of all workers together, in each direction", "RATE", parse=parse_bandwidth_limit
+    )
     streams_per_host: int = option(512, "maximum number of open streams per client host", "N", minimum=1)
     joins_per_second: int = option(200, "maximum number of new worker streams per second", "N", minimum=1)
     max_all_reduce_bytes: int = option(10**9, "memory limit for `session.all_reduce`", "BYTES", minimum=0)

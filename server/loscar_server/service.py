@@ -20,7 +20,7 @@ from loscar_core.compression.packed import load_kernels
 from loscar_core.errors import LoscarError, MalformedMessageError, StopDeniedError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.messages import Hello, StopRun
+from loscar_core.protocol.messages import Hello, Receipt, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
 from loscar_core.server.allreduce import AllReducer
@@ -123,7 +123,7 @@ class ParameterService:
     async def handle_train_stream(self, _: AsyncIterator[bytes], context: Context) -> None:
         """Serve one worker's `Train` stream until either side closes it."""
         async with self.admission.admit_member(context):
-            outbox = Outbox(self.clock)
+            outbox = Outbox(self.clock, self.admission.bandwidth)
             outbox.batch_messages = _batch_cached
             await self._serve_stream(WorkerStream(await self.admission.identify_caller(context), outbox), context)
 
@@ -174,6 +174,11 @@ class ParameterService:
             message = decode_worker_message(data)
             if isinstance(message, Hello):
                 stream.name = message.name
+                if message.uses_receipts:
+                    stream.outbox.use_receipts(encode_server_message)
+            stream.outbox.on_received(len(data))
+            if isinstance(message, Receipt):
+                stream.outbox.on_receipt(message)
             if isinstance(message, AllReduceChunk) and peer in self.machine.members.by_peer:
                 if self._all_reducer.on_chunk(self.machine.members.by_peer[peer], message, now):
                     self._poll_all_reduces()
@@ -232,6 +237,7 @@ class ParameterService:
             case fx.MemberLeft(departure):
                 self._all_reducer.on_departure(departure, self.clock())
             case fx.RunStarted(position) if self.machine.replica is not None:
+                self._adapt_message_sizes()
                 if position.round > 0:
                     self._all_reducer.on_recovery(self.machine.replica.members, self.clock())
                 if MemoryPolicy.for_model(self.machine.replica.vector.size, self.machine.limits.sizes).compiles_codecs:
@@ -239,12 +245,7 @@ class ParameterService:
                     threading.Thread(target=load_kernels, name="load kernels").start()
             case fx.RoundCommitted(position=position):
                 self.first_round = self.first_round or position.round
-                default_bytes = self.machine.limits.sizes.message_bytes
-                chunk_bytes = {
-                    peer: open_stream.outbox.rate_meter.max_message_bytes(default_bytes)
-                    for peer, open_stream in self._streams.by_peer.items()
-                }
-                self.machine.set_chunk_sizes(chunk_bytes)
+                self._adapt_message_sizes()
             case fx.RunFinished():
                 self.finished.set()
                 self._stop_replicated.set()
@@ -254,6 +255,13 @@ class ParameterService:
             case _:
                 pass
         self._on_effect(effect)
+
+    def _adapt_message_sizes(self) -> None:
+        default_bytes = self.machine.limits.sizes.message_bytes
+        streams = self._streams.by_peer.items()
+        self.machine.set_chunk_sizes(
+            {peer: stream.outbox.rate_meter.max_message_bytes(default_bytes) for peer, stream in streams}
+        )
 
     # --- timers ---------------------------------------------------------------------------------------------
 
@@ -279,8 +287,8 @@ class ParameterService:
     def _drop_stalled(self, now: float) -> None:
         """Close the streams of peers that have stopped reading, even if they are still sending."""
         for peer, stream in list(self._streams.by_peer.items()):
-            write_started_s = stream.outbox.write_started_s
-            if write_started_s is not None and now >= write_started_s + self.admission.limits.stall_timeout_s:
+            stalled_since_s = stream.outbox.stalled_since_s
+            if stalled_since_s is not None and now >= stalled_since_s + self.admission.limits.stall_timeout_s:
                 self._reject(peer, slow_reader_error(self.admission.limits.stall_timeout_s))
 
     def _drop_revoked(self) -> None:

@@ -40,8 +40,10 @@ from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.inclusion_table import MAX_SLOTS
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.worker_identity import make_incarnation_id
+from loscar_core.units import parse_bandwidth_limit
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
+from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.system.memory import tune_malloc_for_training
 
 if TYPE_CHECKING:
@@ -133,6 +135,7 @@ def join(
     insecure: bool = False,
     connect_timeout_s: float = 60.0,
     server_timeout_s: float = 600.0,
+    max_bandwidth: str | float | None = None,
     on_round: Callable[[RoundRecord], None] | None = None,
     on_evaluation: Callable[[Session, int], None] | None = None,
     state_dict: Mapping[str, Any] | None = None,
@@ -174,6 +177,8 @@ def join(
         insecure: Whether the token may be sent to another machine without TLS.
         connect_timeout_s: Seconds to keep trying to reach a server at the start.
         server_timeout_s: Seconds to keep reconnecting after a lost connection. Training continues meanwhile.
+        max_bandwidth: Limit on this worker's upload and, separately, on its download: a rate such as "5mbit", or a
+            number of bytes per second.
         on_round: Called in the training thread with a `RoundRecord` after each round was merged.
         on_evaluation: Called with the session and the round number after every `--eval-every`-th round was merged.
         state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, index, weights and unsent
@@ -222,11 +227,13 @@ def join(
         slot=(slot, Integral | None),
         connect_timeout_s=(connect_timeout_s, Real),
         server_timeout_s=(server_timeout_s, Real),
+        max_bandwidth=(max_bandwidth, str | Real | None),
         project=(project, Callable | None),
         metadata=(metadata, Mapping | None),
     )
     if slot is not None and not 0 <= slot < MAX_SLOTS:
         raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
+    bandwidth = BandwidthLimit(None if max_bandwidth is None else parse_bandwidth_limit(max_bandwidth))
     run_id = _parse_run_name(run_name)
     addresses = parse_servers(servers)
     security = ClientSecurity(
@@ -254,7 +261,9 @@ def join(
         secret = os.urandom(16)
         incarnation = make_incarnation_id(secret, os.urandom(16))
         request = JoinRequest(worker_name, secret, incarnation, slot, run_id, seen_end_marker)
-        options = [ConnectionOptions(group, security, connect_timeout_s, server_timeout_s) for group in addresses]
+        options = [
+            ConnectionOptions(group, security, connect_timeout_s, server_timeout_s, bandwidth) for group in addresses
+        ]
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
         client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, observer))

@@ -42,13 +42,14 @@ COMMAND_GROUPS = {
                 "--checkpoint-dir",
                 "--resume",
                 "--run-name",
+                "--max-bandwidth",
                 "--dashboard",
             ),
             examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --steps 5000",),
         ),
         "worker": Command(
             "run a training script or a built-in task as a worker",
-            main_options=("--join", "--name", "--split-data", "--exit-on-finish", "--task"),
+            main_options=("--join", "--name", "--split-data", "--exit-on-finish", "--max-bandwidth", "--task"),
             examples=(
                 "loscar worker --join loscar://... -- python train.py",
                 "loscar worker --join loscar://... --task digits",

@@ -25,7 +25,7 @@ log = logging.getLogger("loscar")
 
 COMMAND_OPTIONS = (
     *("name", "slot", "local_steps", "sync_interval", "overlap_steps", "encode_on_device"),
-    *("connect_timeout", "server_timeout", "server", "metadata"),
+    *("connect_timeout", "server_timeout", "max_bandwidth", "server", "metadata"),
 )
 """Worker options that also apply to `loscar worker -- COMMAND`."""
 

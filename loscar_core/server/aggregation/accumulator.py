@@ -347,6 +347,11 @@ class RoundAccumulator:
         """Return the weights of the workers' updates in each bucket (range of values) that has been averaged."""
         return [state.weights for state in self._sums if state.weights is not None]
 
+    @property
+    def aggregate_bytes(self) -> int:
+        """Payload size of the averages that were computed so far."""
+        return sum(len(chunk.values) + len(chunk.indices) for chunk in self.aggregated_chunks())
+
     def aggregated_chunks(self) -> list[AggregateChunk]:
         """Return the messages with all averages that this round has produced so far, for a worker that missed them."""
         return [chunk for state in self._sums for chunk in state.aggregate_chunks or ()]

@@ -188,6 +188,7 @@ class MemberStats:
     Attributes:
         joined_s: Time at which the member joined.
         last_contribution_s: Time of its latest contribution message.
+        last_transfer_s: Time at which it last delivered a bucket, or confirmed data from the server.
         rounds_contributed: Number of rounds that received its complete contribution.
         rounds_missed: Number of rounds that were committed without it although it was active.
         num_demotions: Number of times that it was switched to asynchronous updates for being slow.
@@ -203,6 +204,7 @@ class MemberStats:
 
     joined_s: float = 0.0
     last_contribution_s: float = 0.0
+    last_transfer_s: float = 0.0
     rounds_contributed: int = 0
     rounds_missed: int = 0
     num_demotions: int = 0
@@ -235,6 +237,9 @@ class MemberStats:
         self.speed.on_report(heartbeat.report, now)
         if committed_round is not None:
             self.staleness = max(0, committed_round - heartbeat.round)
+
+    def record_transfer(self, now: float) -> None:
+        self.last_transfer_s = now
 
     def record_steps(self, contribution: Contribution) -> None:
         self.local_steps = contribution.local_steps

@@ -160,7 +160,7 @@ class Recovery(PhaseHandler):
                 same_weights = [
                     member for member in workers if member.hello.vector_checksum == donor.hello.vector_checksum
                 ]
-                donor = min(same_weights, key=lambda member: member.stats.speed.rtt_s or math.inf)
+                donor = min(same_weights, key=lambda m: (m.hello.is_bandwidth_limited, m.stats.speed.rtt_s or math.inf))
             self._request_snapshot(donor, SnapshotKind.INITIAL_MODEL)
 
     def _chosen_donor(self) -> Member | None:

@@ -43,6 +43,7 @@ from loscar_core.server.rounds.straggler_aggregator import (
 from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
+from loscar_core.server.traffic_estimate import TrafficEstimator
 
 MIN_LATE_WORKER_WAIT_S = 10.0
 """Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""
@@ -102,6 +103,7 @@ class Training(PhaseHandler):
         self._majority_ready_s: float | None = None  # Server time at which a majority was ready for round 1.
         self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
         self._lost_progress = MissingFinalUpdateTracker(self.aggregator)
+        self._traffic = TrafficEstimator()
         self._speed_check_s = server.now + SPEED_CHECK_INTERVAL_S
         server.members.restart_start_delay(server.now)
 
@@ -527,6 +529,9 @@ class Training(PhaseHandler):
                 roster,
             )
         )
+        num_bytes, duration_s = accumulator.aggregate_bytes, self.now - aggregator.opened_s
+        if (estimate := self._traffic.on_commit(plan, num_bytes, duration_s, len(self.members.by_peer))) is not None:
+            server.log(estimate)
         self._handle_faulty_workers()
         if self.now >= self._speed_check_s:
             self._speed_check_s = self.now + SPEED_CHECK_INTERVAL_S

@@ -361,9 +361,8 @@ class CatchUpSender:
         """Log a committed round, count it as queued for each worker, and pause workers that are too far behind."""
         plan, state = accumulator.plan, self._aggregator.replica
         max_backlog_bytes = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
-        chunks = accumulator.aggregated_chunks()
-        self._log.append(plan.round, chunks)
-        size = sum(len(chunk.values) + len(chunk.indices) for chunk in chunks)
+        self._log.append(plan.round, accumulator.aggregated_chunks())
+        size = accumulator.aggregate_bytes
         for member in self._members.by_peer.values():
             if member.is_streaming and member.straggler_aggregator is None:
                 member.replication.on_round_queued(plan.round, size)

@@ -318,9 +318,11 @@ class RoundBarrier:
         """Return the server time after which the round's values may be averaged without `member`."""
         if not self._is_final:
             return self.timing.pause_end_s + member.deadline_s(self._limits, self.timing.size_ratio)
-        # Progress that misses the final round is lost, so this round waits for the full timeout.
         timeout_s = self._limits.round_timeout_s
-        return self.timing.pause_end_s + (min(IDLE_WORKER_GRACE_S, timeout_s) if self._is_idle(member) else timeout_s)
+        if self._is_idle(member):
+            return self.timing.pause_end_s + min(IDLE_WORKER_GRACE_S, timeout_s)
+        # Progress that misses the final round is lost, so this round waits as long as the member's transfers advance.
+        return max(self.timing.pause_end_s, member.stats.last_transfer_s) + timeout_s
 
     def _give_up_time(self, member: Member) -> float:
         """Return the server time after which a late member is no longer expected, unless it sends something."""

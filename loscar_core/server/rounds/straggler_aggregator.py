@@ -15,6 +15,8 @@ The worker handles an asynchronous round like any other round.
 from __future__ import annotations
 
 import math
+import statistics
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -31,6 +33,9 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 STRAGGLER_LATENCY_RATIO = 3.0
 """Minimum ratio of a straggler's latency to the median latency."""
+
+LIMITED_STRAGGLER_LATENCY_RATIO = 1.25
+"""That ratio for a worker with a bandwidth limit. The limit should not slow down the other workers."""
 
 MIN_STRAGGLER_DELAY_STEPS = 3.0
 """Minimum delay that a straggler causes per sweep of the model, in steps of the fastest worker."""
@@ -78,7 +83,7 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
     )
     if len(members) < 2:
         return None
-    slowest, median = members[-1], members[(len(members) - 1) // 2]
+    slowest = members[-1]
     latency_s, num_samples = slowest.stats.recent_latency_s, slowest.stats.rounds_contributed
     if aggregator.memory_policy.avoids_snapshots and slowest not in aggregator.late_members:
         # A wrong demotion costs a replica and a full snapshot, so a brief slowdown must not cause one.
@@ -86,18 +91,22 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
             min(latency_s, slowest.stats.latency_s),
             min(num_samples, slowest.stats.num_latency_samples),
         )
-    costly = _is_costly(aggregator, latency_s, median.stats.recent_latency_s)
+    costly = _is_costly(aggregator, slowest, latency_s, members)
     return slowest if costly and num_samples >= MIN_LATENCY_SAMPLES else None
 
 
-def _is_costly(sync: SyncAggregator, latency_s: float, median_s: float) -> bool:
-    """Return whether a member with `latency_s` would delay the rounds enough to count as a straggler."""
-    speeds = (member.stats.speed.step_s for member in sync.members.active())
+def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Sequence[Member]) -> bool:
+    """Return whether `member`, at a latency of `latency_s`, would delay the rounds of `peers` like a straggler."""
+    ratio = STRAGGLER_LATENCY_RATIO
+    unlimited = [peer for peer in peers if not peer.hello.is_bandwidth_limited]
+    if member.hello.is_bandwidth_limited and unlimited:
+        peers = unlimited
+        ratio = LIMITED_STRAGGLER_LATENCY_RATIO
+    median_s = statistics.median_low(peer.stats.recent_latency_s for peer in peers)
+    speeds = (active.stats.speed.step_s for active in sync.members.active())
     step_s = min((seconds for seconds in speeds if seconds is not None), default=0.0)
     cost_s = (latency_s - median_s) * sync.replica.vector.size / sync.tuner.count
-    return latency_s >= STRAGGLER_LATENCY_RATIO * median_s and cost_s >= max(
-        MIN_STRAGGLER_DELAY_S, MIN_STRAGGLER_DELAY_STEPS * step_s
-    )
+    return latency_s >= ratio * median_s and cost_s >= max(MIN_STRAGGLER_DELAY_S, MIN_STRAGGLER_DELAY_STEPS * step_s)
 
 
 class StragglerAggregator(Aggregator):
@@ -132,16 +141,12 @@ class StragglerAggregator(Aggregator):
     def can_return_to_sync_rounds(self) -> bool:
         """Whether the straggler is now fast enough, relative to the other members, for the synchronous rounds."""
         sync, member = self._sync, self.member
-        others = sorted(
-            member.stats.recent_latency_s for member in sync.members.active() if member.stats.num_latency_samples
-        )
+        others = [other for other in sync.members.active() if other.stats.num_latency_samples]
         min_rounds = MIN_ASYNC_ROUNDS_BEFORE_RETURN << min(member.stats.num_demotions - 1, 10)
         if not others or self.replica.position.round - self._first_round < min_rounds:
             return False
         size_ratio = max(1.0, sync.tuner.round_bytes / self.tuner.round_bytes)
-        return not _is_costly(
-            sync, RETURN_TO_SYNC_LATENCY_MARGIN * size_ratio * member.stats.latency_s, others[(len(others) - 1) // 2]
-        )
+        return not _is_costly(sync, member, RETURN_TO_SYNC_LATENCY_MARGIN * size_ratio * member.stats.latency_s, others)
 
     def _open(self, now: float) -> RoundPlan:
         """Open the slow worker's next asynchronous round, and return that round's settings."""

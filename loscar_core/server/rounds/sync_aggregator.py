@@ -261,6 +261,7 @@ class SyncAggregator(Aggregator):
             member.stats.speed.on_upload_continued(len(message.values))
         if not accumulator.add(member.slot, message):
             return False
+        member.stats.record_transfer(now)
         if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 member.stats.record_latency(max(0.0, now - aggregator.pause_end_s))

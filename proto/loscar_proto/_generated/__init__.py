@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "84d1ba3451ea172dad4d8548c1a851c0a91ab53b28b4dae51f45c6fb2ac2d414"
+SHA256 = "a9d296de762da423d3b61938f7bcffbc8a51d5f15b31f2a67d1e6fc1c00a437e"

@@ -32,7 +32,7 @@ SNAPSHOT_KIND_CATCH_UP: SnapshotKind
 SNAPSHOT_KIND_ANCHOR: SnapshotKind
 
 class WorkerMessage(_message.Message):
-    __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "all_reduce")
+    __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "all_reduce", "receipt")
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -43,6 +43,7 @@ class WorkerMessage(_message.Message):
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_HEADER_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
     contribution: Contribution
     heartbeat: Heartbeat
     hello: Hello
@@ -53,10 +54,11 @@ class WorkerMessage(_message.Message):
     leave: Leave
     snapshot_header: SnapshotHeader
     all_reduce: AllReduceChunk
-    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ...) -> None: ...
+    receipt: Receipt
+    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "all_reduce", "batched")
+    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "all_reduce", "receipt", "batched")
     AGGREGATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +72,7 @@ class ServerMessage(_message.Message):
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LOG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
     BATCHED_FIELD_NUMBER: _ClassVar[int]
     aggregate_chunk: AggregateChunk
     commit: Commit
@@ -84,8 +87,17 @@ class ServerMessage(_message.Message):
     stop_run: StopRun
     log_message: LogMessage
     all_reduce: AllReduceResult
+    receipt: Receipt
     batched: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+
+class Receipt(_message.Message):
+    __slots__ = ("received_bytes", "timestamp_ns")
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
+    received_bytes: int
+    timestamp_ns: int
+    def __init__(self, received_bytes: _Optional[int] = ..., timestamp_ns: _Optional[int] = ...) -> None: ...
 
 class TensorSpec(_message.Message):
     __slots__ = ("name", "shape", "dtype", "non_persistent", "fingerprint")
@@ -234,7 +246,7 @@ class RunConfig(_message.Message):
     def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., eval_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position", "uses_receipts", "is_bandwidth_limited")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -259,6 +271,8 @@ class Hello(_message.Message):
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     INCLUSION_FIELD_NUMBER: _ClassVar[int]
     PROBED_POSITION_FIELD_NUMBER: _ClassVar[int]
+    USES_RECEIPTS_FIELD_NUMBER: _ClassVar[int]
+    IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -283,7 +297,9 @@ class Hello(_message.Message):
     elapsed_s: float
     inclusion: InclusionTable
     probed_position: Position
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., probed_position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+    uses_receipts: bool
+    is_bandwidth_limited: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., probed_position: _Optional[_Union[Position, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ...) -> None: ...
 
 class PartialSnapshot(_message.Message):
     __slots__ = ("position", "digest", "filled")

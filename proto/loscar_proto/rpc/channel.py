@@ -62,13 +62,15 @@ _COMMON_OPTIONS: GrpcOptions = [
     ("grpc.http2.max_pings_without_data", 0),
     # Initial flow-control window. gRPC adapts it to the link, but its estimate gets stuck on some links.
     ("grpc.http2.lookahead_bytes", 16 << 20),
+    # These two timeouts end a connection even while data arrives on it, if the reply waits in a relay's buffer.
+    ("grpc.http2.ping_timeout_ms", 3_600_000),
+    ("grpc.http2.settings_timeout", 3_600_000),
 ]
 
 CLIENT_OPTIONS: GrpcOptions = [
     *_COMMON_OPTIONS,
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
-    ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.initial_reconnect_backoff_ms", 500),
     # min_reconnect_backoff_ms keeps its default: it is also the connect timeout, which distant servers need.
     ("grpc.max_reconnect_backoff_ms", 10_000),
@@ -81,7 +83,8 @@ CLIENT_OPTIONS: GrpcOptions = [
 SERVER_OPTIONS: GrpcOptions = [
     *_COMMON_OPTIONS,
     ("grpc.keepalive_time_ms", 60_000),
-    ("grpc.http2.ping_timeout_ms", 20_000),
+    # A client that downloads the model sends nothing, and the ping reaches it only after all buffered data.
+    ("grpc.keepalive_timeout_ms", 600_000),
     ("grpc.http2.min_ping_interval_without_data_ms", 10_000),
     # A second server on the same port must fail to bind.
     ("grpc.so_reuseport", 0),

@@ -2,18 +2,21 @@
 
 A dedicated task writes while another reads, because gRPC's asyncio API allows only one write at a time, and two peers
 that both write without reading would deadlock. Heartbeats and their replies skip ahead of queued data, so that a long
-transfer is not mistaken for a dead connection.
+transfer is not mistaken for a dead connection. They also bypass the send window and the bandwidth limit.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from loscar_core.errors import LoscarError
+from loscar_core.protocol.messages import Receipt
+from loscar_proto.rpc.flow_control import TARGET_QUEUE_DELAY_S, BandwidthLimit, ReceiptSchedule, SendWindow
 
 MIN_MESSAGE_BYTES = 16 << 10
 MAX_MESSAGE_BYTES = 1 << 20
@@ -41,10 +44,14 @@ class RateMeter:
 
     A short burst only fills socket buffers, so the moving average is updated only after writes have blocked for a
     minimum total time.
+
+    Attributes:
+        window: The stream's send window, which bounds the estimate from the start; None without flow control.
     """
 
     def __init__(self) -> None:
         self.bytes_per_s: float | None = None
+        self.window: SendWindow | None = None
         self._bytes = 0
         self._seconds = 0.0
 
@@ -66,9 +73,10 @@ class RateMeter:
 
     def max_message_bytes(self, default: int) -> int:
         """Return the message size that suits the measured throughput, or `default` if there is no measurement yet."""
-        if self.bytes_per_s is None:
-            return default
-        return max(MIN_MESSAGE_BYTES, min(MAX_MESSAGE_BYTES, int(self.bytes_per_s * MAX_MESSAGE_DURATION_S)))
+        size = default if self.bytes_per_s is None else self.bytes_per_s * MAX_MESSAGE_DURATION_S
+        if self.window is not None:
+            size = min(size, self.window.size * MAX_MESSAGE_DURATION_S / TARGET_QUEUE_DELAY_S)
+        return max(min(default, MIN_MESSAGE_BYTES), min(MAX_MESSAGE_BYTES, int(size)))
 
 
 class LazyMessage:
@@ -96,25 +104,61 @@ class Outbox:
     several rounds, and a worker has at most one contribution in flight.
 
     Args:
-        clock: Returns a monotonic time in seconds.
+        clock: Returns a monotonic time in seconds, for the rate and `stalled_since_s`.
+        limit: The bandwidth limit that this stream shares with the other streams of its worker or server.
 
     Attributes:
+        window: The bytes that were sent and confirmed. It limits them only after `use_receipts`.
         batch_messages: Combines a message and its small successors into one. None, as on a worker, disables batching.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic, limit: BandwidthLimit | None = None) -> None:
         self._clock = clock
+        self._limit = limit or BandwidthLimit()
+        self.window = SendWindow()
+        self._receipts = ReceiptSchedule(self._limit.incoming)
+        self._encode_receipt: Callable[[Receipt], bytes] | None = None
+        self._paced_until_s = -math.inf
+        self._window_blocked_s: float | None = None
+        self._write_started_s: float | None = None
         self._urgent: deque[bytes] = deque()
         self._data: deque[tuple[int | None, bytes | LazyMessage]] = deque()
         self._wake = asyncio.Event()
         self.queued_bytes = 0
         self._writing_bytes = 0  # Portion of `queued_bytes` that the write in progress covers.
-        self.write_started_s: float | None = None
-        """Start time of the write in progress, or None."""
         self.rate_meter = RateMeter()
         self.closing = False
         self.error: LoscarError | None = None
         self.batch_messages: Callable[[bytes, tuple[bytes, ...]], bytes] | None = None
+
+    @property
+    def received_bytes(self) -> int:
+        """Total size of the messages that have arrived on the stream."""
+        return self._receipts.received_bytes
+
+    @property
+    def stalled_since_s(self) -> float | None:
+        """Time since which the peer has accepted none of the waiting data, or None if no data waits for the peer."""
+        return self._write_started_s if self._window_blocked_s is None else self._window_blocked_s
+
+    def use_receipts(self, encode: Callable[[Receipt], bytes]) -> None:
+        """Turn on flow control: send receipts, serialized by `encode`, and wait for those of the peer."""
+        self._encode_receipt = encode
+        self.rate_meter.window = self.window
+
+    def on_received(self, size: int) -> None:
+        """Record that a message of `size` bytes has arrived on the stream, so that a receipt confirms it."""
+        due_s = self._receipts.due_s
+        if self._encode_receipt is not None:
+            self._receipts.on_received(size, time.monotonic())
+        if self._receipts.due_s < due_s:
+            self._wake.set()
+
+    def on_receipt(self, receipt: Receipt) -> None:
+        """Let more data pass. Raises MalformedMessageError if the receipt does not match what was sent."""
+        self.window.on_receipt(receipt, time.monotonic())
+        self._window_blocked_s = None
+        self._wake.set()
 
     def put(self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None) -> None:
         """Queue a message. Does nothing if the outbox is closing.
@@ -155,10 +199,10 @@ class Outbox:
         self._wake.set()
 
     def _next_payload(self) -> bytes:
-        queued = self._pop()
+        queued = self._urgent.popleft() if self._urgent else self._data.popleft()[1]
         self._writing_bytes = len(queued)
         payload = queued if isinstance(queued, bytes) else queued.encode()
-        if self.batch_messages is None:
+        if self.batch_messages is None or not self._may_send_data():
             return payload
         batch = []
         while self._data and isinstance(small := self._data[0][1], bytes) and len(small) <= MAX_BATCHED_MESSAGE_BYTES:
@@ -169,10 +213,13 @@ class Outbox:
             self._writing_bytes += len(small)
         return self.batch_messages(payload, tuple(batch)) if batch else payload
 
-    def _pop(self) -> bytes | LazyMessage:
-        if self._urgent:
-            return self._urgent.popleft()
-        return self._data.popleft()[1]
+    @property
+    def _is_window_full(self) -> bool:
+        return self._encode_receipt is not None and self.window.is_full
+
+    def _may_send_data(self) -> bool:
+        """Return whether the window and the bandwidth limit admit data. A closing stream gets no more receipts."""
+        return self.closing or (not self._is_window_full and time.monotonic() >= self._paced_until_s)
 
     async def write_all(
         self,
@@ -187,20 +234,55 @@ class Outbox:
             on_written: Called with the size in bytes of each written message.
             on_drained: Called whenever the queue becomes empty, unless the outbox is closing.
         """
+        held_back_s = 0.0  # How long the window or the limit has delayed the next data.
         while True:
-            if self._urgent or self._data:
-                payload = self._next_payload()
-                started = self.write_started_s = self._clock()
-                await write(payload)
-                self.write_started_s = None
-                self.rate_meter.record(len(payload), self._clock() - started)
+            if (receipt := self._receipts.pop_due(time.monotonic())) is not None:
+                assert self._encode_receipt is not None
+                on_written(await self._write(write, self._encode_receipt(receipt), is_data=False))
+            elif self._urgent or (self._data and self._may_send_data()):
+                is_data = not self._urgent
+                started_s = self._clock()
+                size = await self._write(write, self._next_payload(), is_data=is_data)
+                self.rate_meter.record(size, self._clock() - started_s + (held_back_s if is_data else 0.0))
+                if is_data:
+                    held_back_s = 0.0
                 self.queued_bytes -= self._writing_bytes
-                on_written(len(payload))
-                del payload  # Otherwise it would stay in memory until the next message.
+                on_written(size)
                 if not self._urgent and not self._data and not self.closing:
                     on_drained()
             elif self.closing:
                 return
             else:
-                self._wake.clear()
-                await self._wake.wait()
+                held_back_s += await self._wait()
+
+    async def _write(self, write: Callable[[bytes], Awaitable[Any]], payload: bytes, *, is_data: bool) -> int:
+        """Write one message, and return its size."""
+        now = time.monotonic()
+        self.window.on_sent(len(payload), now)
+        paid_s = self._limit.outgoing.charge(len(payload), now)
+        if is_data:  # Otherwise each heartbeat would put this stream behind all others that share the limit.
+            self._paced_until_s = paid_s
+        self._write_started_s = self._clock()
+        await write(payload)
+        self._write_started_s = None
+        return len(payload)
+
+    async def _wait(self) -> float:
+        """Wait until there may be something to send, and return the seconds for which queued data was held back."""
+        started_s = self._clock()
+        has_data = bool(self._data)
+        wakeup_s = self._receipts.due_s
+        if has_data and self._is_window_full:
+            self._window_blocked_s = started_s if self._window_blocked_s is None else self._window_blocked_s
+        elif has_data:
+            wakeup_s = min(wakeup_s, self._paced_until_s)
+        self._wake.clear()
+        timer = None
+        if wakeup_s < math.inf:  # uvloop rounds delays to milliseconds, and a shorter one would spin.
+            timer = asyncio.get_running_loop().call_later(max(1e-3, wakeup_s - time.monotonic()), self._wake.set)
+        try:
+            await self._wake.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+        return self._clock() - started_s if has_data else 0.0

@@ -119,7 +119,7 @@ def test_unsent_urgent_messages_are_bounded() -> None:
     assert queued_bytes == [8 * MAX_URGENT_MESSAGES + 4]
 
 
-def test_write_start_time_is_set_during_write() -> None:
+def test_stream_counts_as_stalled_during_a_write() -> None:
     async def run() -> None:
         outbox, write_started = Outbox(), asyncio.Event()
         before = time.monotonic()
@@ -129,11 +129,11 @@ def test_write_start_time_is_set_during_write() -> None:
             await asyncio.Event().wait()
 
         outbox.put(b"x")
-        assert outbox.write_started_s is None
+        assert outbox.stalled_since_s is None
         writing = asyncio.create_task(outbox.write_all(write, lambda _: None, lambda: None))
         await write_started.wait()
-        assert outbox.write_started_s is not None
-        assert before <= outbox.write_started_s <= time.monotonic()
+        assert outbox.stalled_since_s is not None
+        assert before <= outbox.stalled_since_s <= time.monotonic()
         writing.cancel()
 
     asyncio.run(run())

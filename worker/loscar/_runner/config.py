@@ -7,6 +7,7 @@ from pathlib import Path
 
 from loscar_core.errors import ConfigError
 from loscar_core.options import DEFAULT_SERVER, option
+from loscar_core.units import parse_bandwidth_limit
 
 MAX_PROTOCOL_SLOTS = 1 << 32
 """Number of worker indices that the protocol can address. A server's own limit is --max-workers."""
@@ -60,6 +61,12 @@ class WorkerOptions:
         False, "quantize updates on the GPU, which takes 4 more bytes of its memory per parameter"
     )
     threads: int | None = option(None, "compute threads (default: PyTorch's choice)", "N", minimum=1, maximum=4096)
+    max_bandwidth: float | None = option(
+        None,
+        "limit this worker's upload and download bandwidth, each to this rate",
+        "RATE",
+        parse=parse_bandwidth_limit,
+    )
     connect_timeout_s: float = option(60.0, "how long to try to connect to a server", "TIME", minimum=0)
     server_timeout_s: float = option(600.0, "how long to continue training without a server", "TIME", minimum=0)
     result: Path | None = option(None, "write the final metrics to this JSON file", "FILE")

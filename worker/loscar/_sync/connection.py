@@ -43,6 +43,7 @@ from loscar_core.protocol.messages import (
     Heartbeat,
     Leave,
     LeaveReason,
+    Receipt,
     ServerMessage,
     SnapshotChunk,
     SnapshotRequest,
@@ -70,6 +71,7 @@ from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
 from loscar_proto.rpc.errors import from_rpc_error, from_status, may_hide_status, release_calls
+from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.outbox import LazyMessage, Outbox, RateMeter
 
@@ -95,12 +97,14 @@ class ConnectionOptions:
         security: The token and certificates.
         connect_timeout_s: Seconds to keep trying until a server first accepts the worker.
         server_timeout_s: Seconds to keep trying after a connection was lost.
+        bandwidth: The worker's bandwidth limit, which the connections to all shards share.
     """
 
     servers: tuple[str, ...]
     security: ClientSecurity = field(default_factory=ClientSecurity)
     connect_timeout_s: float = 60.0
     server_timeout_s: float = 600.0
+    bandwidth: BandwidthLimit = field(default_factory=BandwidthLimit)
 
 
 class Connection:
@@ -129,6 +133,7 @@ class Connection:
         self.download_progress = 0.0
         self.data_cursors = DataCursorTable()
         self._security = options.security
+        self._bandwidth = options.bandwidth
         self._retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
@@ -270,8 +275,10 @@ class Connection:
             await register_server_address(*((proxy.host, proxy.port) if proxy else parse_address(address, "server")))
         channel, metadata = await self._connect(target)
         call = channel.stream_stream(TRAIN_METHOD)(metadata=metadata)
-        outbox = self._outbox = Outbox()
-        self._send(self.engine.make_hello())
+        outbox = self._outbox = Outbox(limit=self._bandwidth)
+        outbox.use_receipts(encode_worker_message)
+        is_limited = self._bandwidth.bytes_per_s is not None
+        self._send(replace(self.engine.make_hello(), uses_receipts=True, is_bandwidth_limited=is_limited))
         tasks = [
             asyncio.create_task(self._read(call, target, min(welcome_timeout_s, DEFAULT_LEASE_S)), name="read"),
             asyncio.create_task(self._write(call, outbox), name="write"),
@@ -386,7 +393,14 @@ class Connection:
 
     async def _on_data(self, call: Any, data: bytes) -> bool:
         """Process one gRPC message, and return whether the server has ended the worker's membership."""
+        outbox = self._outbox
+        assert outbox is not None
+        outbox.on_received(len(data))
         for message in await self._call_or_leave(call, decode_server_messages, data):
+            if isinstance(message, Receipt):
+                await self._call_or_leave(call, outbox.on_receipt, message)
+                self._adapt_message_size(outbox)
+                continue
             if isinstance(message, AllReduceResult):
                 self._on_all_reduce_result(message)
                 continue
@@ -468,9 +482,12 @@ class Connection:
         if goodbye.reason is LeaveReason.FINISHED and not self._run_ended:
             raise InterruptedRunError(f"the run was ended before it began: {goodbye.detail}")
 
+    def _adapt_message_size(self, outbox: Outbox) -> None:
+        self.engine.set_message_bytes(outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes))
+
     async def _write(self, call: Any, outbox: Outbox) -> None:
         def on_drained() -> None:
-            self.engine.set_message_bytes(outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes))
+            self._adapt_message_size(outbox)
             self._send_all_reduce_chunk()
 
         try:

@@ -1,0 +1,88 @@
+"""Tests of the server's rules for slow and metered lines: the final round, limited workers and the traffic estimate."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from scripted_server import ScriptedServer
+from small_sizes import SMALL
+
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.protocol.messages import Receipt, SnapshotRequest
+from loscar_core.protocol.round_plan import RoundKind
+from loscar_core.server import effects as fx
+from loscar_core.server.membership.member import MemberState
+
+ROUND_TIMEOUT_S = 120.0
+
+
+def server_in_final_round() -> ScriptedServer:
+    """Return a server whose final round has several buckets, and has the contribution of peer 1 but not of peer 2."""
+    server = ScriptedServer(num_parameters=64, sizes=SMALL).start(1, 2)
+    server.stop()
+    for peer in (1, 2):
+        server.contribute(peer)
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.plan.kind is RoundKind.FINAL
+    assert len(server.machine.current_round.buckets) > 1
+    server.contribute(1)
+    return server
+
+
+def test_final_round_waits_while_an_upload_advances() -> None:
+    server = server_in_final_round()
+    assert server.machine.current_round is not None
+    for bucket in server.machine.current_round.buckets:
+        server.tick(server.now + 0.9 * ROUND_TIMEOUT_S)
+        server.send(2, server.contribution(bucket=bucket.index))
+    assert server.logged(fx.RoundCommitted)[-1].plan.kind is RoundKind.FINAL
+    assert server.member(2).state is MemberState.ACTIVE
+
+
+def test_final_round_waits_while_a_download_advances_and_no_longer() -> None:
+    server = server_in_final_round()
+    for count in range(1, 4):
+        server.tick(server.now + 0.9 * ROUND_TIMEOUT_S)
+        server.send(2, Receipt(count, 0))
+    assert server.member(2).state is MemberState.ACTIVE
+    server.tick(server.now + ROUND_TIMEOUT_S)
+    assert server.member(2).state is MemberState.SUSPENDED
+
+
+def test_initial_model_comes_from_a_worker_without_a_limit() -> None:
+    server = ScriptedServer(limits={"min_workers": 2})
+    server.hello(1, is_bandwidth_limited=True)
+    server.hello(2)
+    server.tick(10.0)
+    assert [server.last(peer, SnapshotRequest) is not None for peer in (1, 2)] == [False, True]
+
+
+@pytest.mark.parametrize(("is_limited", "state"), [(True, MemberState.STRAGGLER), (False, MemberState.ACTIVE)])
+def test_moderately_slow_worker_becomes_a_straggler_only_if_it_is_limited(is_limited: bool, state: MemberState) -> None:
+    server = ScriptedServer(config={"local_steps": None}).start(1, 2)
+    server.member(2).hello = replace(server.member(2).hello, is_bandwidth_limited=is_limited)
+    while server.round < 20 and server.member(2).state is MemberState.ACTIVE:
+        for peer in (1, 2):
+            server.tick(server.now + 1.0)
+            server.contribute(peer)
+        for peer in (1, 2):
+            server.drained(peer)
+    assert server.member(2).state is state
+
+
+def test_run_logs_its_traffic_per_day_at_the_start_and_after_changes() -> None:
+    server = ScriptedServer(num_parameters=1000, config={"wire_dtype": WireDtype.FLOAT32}).start(1, 2)
+
+    def run(num_rounds: int, round_s: float) -> list[str]:
+        for _ in range(num_rounds):
+            server.tick(server.now + round_s)
+            for peer in (1, 2):
+                server.contribute(peer)
+            for peer in (1, 2):
+                server.drained(peer)
+        return [line.text for line in server.logged(fx.LogLine) if "per day" in line.text]
+
+    [first] = run(20, 1.0)
+    assert "345.6 MB per worker (32 kbit/s) and 691.2 MB at the server" in first
+    assert len(run(40, 0.25)) == 2
