@@ -43,7 +43,7 @@ def measure(case: str) -> dict[str, Any]:
 
         flags = ["--listen", address, "--insecure", "--min-workers", str(WORKERS), "--duration", "1h"]
         flags += ["--max-bandwidth", *limit] if is_server_limited else []
-        server = start(0, *_bench.loscar(["server", *flags]))
+        server = start(0, *_bench.loscar(["server", "--json", *flags]))
         read_until(server.stdout, "listening")
         workers = []
         for host in range(1, WORKERS + 1):

@@ -57,7 +57,7 @@ def measure(mbit: str, direction: str, uses_tunnel: bool) -> dict[str, Any]:
             "--linger",
             "0s",
         ]
-        server = start(server_host, *_bench.loscar(["server", *flags]))
+        server = start(server_host, *_bench.loscar(["server", "--json", *flags]))
         read_until(server.stdout, "listening")
         addresses = [f"{network.address(server_host)}:{PORT}"] * 2
         if uses_tunnel:
