@@ -17,6 +17,11 @@ RUN python3 requirements.py metrics > requirements.txt \
     && python3 -m pip --python /opt/loscar/bin/python install --find-links /build -c constraints.txt -r requirements.txt
 
 FROM dependencies AS project
+# pip downloads the build backend here. Unlike BuildKit, the classic builder does not pass arguments on to a later stage.
+ARG PIP_INDEX_URL
+ARG PIP_EXTRA_INDEX_URL
+ARG PIP_FIND_LINKS
+ARG PIP_TRUSTED_HOST
 COPY . /build
 RUN python3 -m pip wheel --no-deps --wheel-dir /wheels .
 
