@@ -15,6 +15,7 @@ PROTO_TOOLS := grpcio-tools==1.72.1
 PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
 PROGRAMS := .venv-programs
+SKYPILOT := .venv-skypilot
 PYTHON310 ?= python3.10
 VENV310 := .venv-python310
 WINE_VENV := .venv-wine
@@ -27,7 +28,7 @@ COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose 
 up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: speedup release run test test-integrations test-deployment test-slow test-all test-long test-python310 test-wine test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types types-platforms proto clean
+.PHONY: speedup release run test test-integrations test-deployment test-kubernetes test-slow test-all test-long test-python310 test-wine test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types types-platforms proto clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
@@ -43,6 +44,11 @@ test-integrations: $(VENV)/dev.stamp
 test-deployment: $(VENV)/test.stamp
 	$(BIN)/python -m pytest tests/deployment/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)
 
+# Training runs on the cluster that kubectl points to, in namespaces of their own. The cluster must be able to pull
+# LOSCAR_SERVER_IMAGE and LOSCAR_WORKER_IMAGE.
+test-kubernetes: $(VENV)/test.stamp
+	$(BIN)/python -m pytest tests/deployment/cluster $(ARGS)
+
 # The tests that `make test` leaves out because they are slow. They run every night and before a release.
 test-slow: $(VENV)/dev.stamp $(PROTO_VENV)/stamp
 	$(PYTEST) -m "slow and not long" $(ARGS)
@@ -53,7 +59,7 @@ test-all: PYTEST += --hypothesis-profile=random
 test-all: test types-platforms test-slow compose-test
 
 # Tests that take minutes, or need a browser, Ray, systemd, Slurm or many training libraries.
-test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
+test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp $(SKYPILOT)/stamp
 	$(BIN)/python -m pytest -m long $(ARGS)
 	$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py $(ARGS)
 	$(PROGRAMS)/bin/python -m pytest -m long tests/e2e/test_programs.py $(ARGS)
@@ -221,5 +227,10 @@ $(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
 	$(PROGRAMS)/bin/python -m pip install --quiet --no-compile --requirement tests/e2e/programs-requirements.txt --editable '.[test]'
 	touch $@
 
+$(SKYPILOT)/stamp: Makefile
+	$(PYTHON) -m venv $(SKYPILOT)
+	$(SKYPILOT)/bin/python -m pip install --quiet --no-compile skypilot==0.14.1
+	touch $@
+
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(WINE_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(SKYPILOT) $(VENV310) $(WINE_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

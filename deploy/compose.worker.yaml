@@ -31,6 +31,7 @@ services:
       LOSCAR_JOIN: "@/etc/loscar/join-url"
       LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
       LOSCAR_DEVICE: ${LOSCAR_DEVICE:-auto}
+      LOSCAR_NUM_PARTITIONS: "${LOSCAR_NUM_PARTITIONS:-}"
       LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
       LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
     volumes:

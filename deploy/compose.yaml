@@ -41,6 +41,7 @@ x-worker: &worker
     LOSCAR_SERVERS: server:50051
     LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
     LOSCAR_SECURITY: --insecure
+    LOSCAR_NUM_PARTITIONS: "${LOSCAR_NUM_PARTITIONS:-}"
     LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
     LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
   volumes:

@@ -8,10 +8,14 @@
 #   LOSCAR_SERVERS     alternatively the servers as HOST:PORT[,HOST:PORT], with ; between shards
 #   LOSCAR_NAME        the worker's name (default: see name.py)
 #   LOSCAR_DEVICE      the device on which the worker trains
+#   LOSCAR_NUM_PARTITIONS
+#                      number of partitions into which the workers divide the samples
 #   LOSCAR_WORKER_CHECKPOINT_DIR
 #                      directory in which the worker saves its checkpoint, and from which it resumes
 #   LOSCAR_MODEL_DIR   directory in which the worker saves the model when it leaves
 #   LOSCAR_LINK        an emulated link to put between the worker and each of its servers
+#   LOSCAR_IDLE_WHEN_FINISHED
+#                      if not empty, the worker's container stays until it is stopped after the run has finished
 #   LOSCAR_OVERLAY_…   set by the overlays deploy/compose.*.yaml that are in use
 set -euf
 
@@ -63,6 +67,7 @@ trap 'stop_requested=1; [ -z "$worker" ] || kill -TERM "$worker" || true' TERM I
 loscar worker --name "$name" ${servers:+--server "$servers"} \
     ${LOSCAR_WORKER_CHECKPOINT_DIR:+--checkpoint "$LOSCAR_WORKER_CHECKPOINT_DIR/$name.state"} \
     ${LOSCAR_MODEL_DIR:+--save-model "$LOSCAR_MODEL_DIR/$name.safetensors"} \
+    ${LOSCAR_NUM_PARTITIONS:+--num-partitions "$LOSCAR_NUM_PARTITIONS"} \
     "$@" ${LOSCAR_DEVICE:+--device "$LOSCAR_DEVICE"} ${LOSCAR_METRICS:+--metrics "$LOSCAR_METRICS"} \
     ${LOSCAR_SECURITY:-} ${LOSCAR_ARGS:-} &
 worker=$!
@@ -73,5 +78,11 @@ if [ -n "$stop_requested" ]; then
     status=0
     wait "$worker" || status=$?
     [ "$status" != 0 ] || status=143
+elif [ "$status" = 0 ] && [ -n "${LOSCAR_IDLE_WHEN_FINISHED:-}" ]; then
+    # The trap passes a signal on to `sleep`.
+    sleep infinity &
+    worker=$!
+    [ -z "$stop_requested" ] || kill -TERM "$worker"
+    wait "$worker" || true
 fi
 exit "$status"

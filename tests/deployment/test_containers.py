@@ -122,6 +122,24 @@ def test_image_labels_have_the_project_version() -> None:
         assert f"org.opencontainers.image.version={version} " in path.read_text(encoding="utf-8")
 
 
+@pytest.mark.parametrize("image", ["server", "worker"])
+def test_every_stage_that_downloads_declares_the_package_index(image: str) -> None:
+    """With the classic builder, a stage does not inherit the arguments of the stage that it extends."""
+    stages = (DEPLOY / "docker" / f"{image}.Dockerfile").read_text(encoding="utf-8").split("\nFROM ")[1:]
+    downloading = [stage for stage in stages if "-m pip" in stage and "--no-index" not in stage]
+    assert downloading
+    for stage in downloading:
+        declared = re.findall(r"^ARG PIP_(\w+)$", stage.partition("-m pip")[0], re.MULTILINE)
+        assert set(declared) == {"INDEX_URL", "EXTRA_INDEX_URL", "FIND_LINKS", "TRUSTED_HOST"}, stage
+
+
+@pytest.mark.parametrize("file", ["compose", "compose.worker", "stack"])
+def test_workers_with_a_partition_get_the_number_of_partitions(file: str) -> None:
+    services = yaml.safe_load((DEPLOY / f"{file}.yaml").read_text(encoding="utf-8"))["services"]
+    workers = [service for service in services.values() if "--partition" in service["command"]]
+    assert {worker["environment"]["LOSCAR_NUM_PARTITIONS"] for worker in workers} == {"${LOSCAR_NUM_PARTITIONS:-}"}
+
+
 def test_container_name_is_resolved_by_reverse_dns() -> None:
     """The fake DNS server replies like the engine's: the question, a pointer to it, and the container's name."""
     container_name = runpy.run_path(str(DEPLOY / "docker" / "name.py"))["container_name"]

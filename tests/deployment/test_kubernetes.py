@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import copy
+import contextlib
+import functools
 import json
 import os
 import re
@@ -16,18 +17,20 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import psutil
 import pytest
 import yaml
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paths import HARNESS, ROOT
-from processes import DEADLINE_S, Process, Processes
+from processes import DEADLINE_S, Process, Processes, descendants, wait_until
 
 from loscar_cli import options
 from loscar_cli.main import build_parser
+from loscar_core.errors import InterruptedRunError, RunMismatchError
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 DOCKER = ROOT / "deploy" / "docker"
-OVERLAYS = ("cpu", "gpu")
+OVERLAYS = ("cpu", "gpu", "cpu-spot", "gpu-spot")
 # The oldest release that supports every field in the manifests, and some later ones.
 RELEASES = ("1.29", "1.31", "1.33", "1.35")
 USER = 10001
@@ -35,40 +38,30 @@ USER = 10001
 Document = dict[str, Any]
 
 
-def documents(path: Path) -> list[Document]:
-    return [document for document in yaml.safe_load_all(path.read_text(encoding="utf-8")) if document is not None]
-
-
-def merged(base: Any, patch: Any) -> Any:
-    """Apply a simplified strategic merge: merge maps by key and lists of named items by name, and replace the rest."""
-    if isinstance(base, dict) and isinstance(patch, dict):
-        return base | {key: merged(base.get(key), value) for key, value in patch.items()}
-    if isinstance(base, list) and all(isinstance(item, dict) and "name" in item for item in [*base, *patch]):
-        patches = {item["name"]: item for item in patch}
-        kept = [merged(item, patches.pop(item["name"], {})) for item in base]
-        return kept + list(patches.values())
-    return copy.deepcopy(patch)
-
-
-def identity(document: Document) -> tuple[str, str]:
-    return document["kind"], document["metadata"]["name"]
-
-
+@functools.cache
 def rendered(directory: Path) -> dict[tuple[str, str], Document]:
-    """Render a directory like `kubectl kustomize`, supporting only the fields that the manifests use."""
-    [kustomization] = documents(directory / "kustomization.yaml")
-    assert set(kustomization) <= {"apiVersion", "kind", "resources", "patches"}
-    resources: dict[tuple[str, str], Document] = {}
-    for resource in kustomization["resources"]:
-        path = directory / resource
-        more = rendered(path) if path.is_dir() else {identity(document): document for document in documents(path)}
-        assert not resources.keys() & more.keys()
-        resources |= more
-    for patch in kustomization.get("patches", []):
-        assert set(patch) == {"path"}
-        for change in documents(directory / patch["path"]):
-            resources[identity(change)] = merged(resources[identity(change)], change)
-    return resources
+    """Return the documents that a cluster would receive, by kind and name. The keys omit the ConfigMap's hash."""
+    if shutil.which("kustomize"):
+        command = ["kustomize", "build"]
+    elif shutil.which("kubectl"):
+        command = ["kubectl", "kustomize"]
+    else:
+        pytest.skip("neither kustomize nor kubectl on this machine")
+    result = subprocess.run([*command, str(directory)], capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    return {
+        (document["kind"], re.sub(r"(?<=-options)-\w+$", "", document["metadata"]["name"])): document
+        for document in yaml.safe_load_all(result.stdout)
+    }
+
+
+def workers_of(manifests: dict[tuple[str, str], Document]) -> Document:
+    """Return the specification of the workers' Job or StatefulSet."""
+    [spec] = (
+        manifests[key]["spec"]
+        for key in manifests.keys() & {("Job", "loscar-worker"), ("StatefulSet", "loscar-worker")}
+    )
+    return spec
 
 
 @pytest.fixture(params=OVERLAYS)
@@ -91,19 +84,21 @@ def pods(manifests: dict[tuple[str, str], Document]) -> Iterator[Document]:
 # --- Rendering and schemas ---
 
 
-@pytest.mark.parametrize("overlay", OVERLAYS)
-def test_rendering_matches_kustomize(overlay: str) -> None:
-    """This ensures that the other tests check what a cluster would receive."""
-    if shutil.which("kustomize"):
-        command = ["kustomize", "build"]
-    elif shutil.which("kubectl"):
-        command = ["kubectl", "kustomize"]
-    else:
-        pytest.skip("neither kustomize nor kubectl on this machine")
-    directory = MANIFESTS / "overlays" / overlay
-    result = subprocess.run([*command, str(directory)], capture_output=True, text=True, timeout=60, check=False)
-    assert result.returncode == 0, result.stderr
-    assert {identity(document): document for document in yaml.safe_load_all(result.stdout)} == rendered(directory)
+@pytest.mark.slow
+def test_changed_option_or_image_replaces_the_pods(tmp_path: Path) -> None:
+    """A server that kept its pod would go on serving the previous run."""
+    shutil.copytree(MANIFESTS, tmp_path, dirs_exist_ok=True)
+    for file, old, new in (
+        ("base/options.env", "LOSCAR_RUN_NAME=loscar", "LOSCAR_RUN_NAME=second"),
+        ("overlays/gpu/kustomization.yaml", "newName: ", "newName: registry.example.net/"),
+    ):
+        path = tmp_path / file
+        path.write_text(path.read_text(encoding="utf-8").replace(old, new), encoding="utf-8")
+    before, after = (rendered(root / "overlays" / "gpu-spot") for root in (MANIFESTS, tmp_path))
+    for old_pod, new_pod in zip(pods(before), pods(after), strict=True):
+        [old_container], [new_container] = old_pod["spec"]["containers"], new_pod["spec"]["containers"]
+        assert new_container["envFrom"] != old_container["envFrom"]
+        assert new_container["image"] == f"registry.example.net/{old_container['image']}"
 
 
 @pytest.mark.slow
@@ -120,18 +115,32 @@ def test_validation_rejects_an_invalid_field() -> None:
     job = rendered(MANIFESTS / "overlays" / "cpu")["Job", "loscar-worker"]
     for change in ({"backoffLimitPerIndx": 5}, {"completions": "many"}):
         with pytest.raises(module.ValidationError):
-            module.validate(merged(job, {"spec": change}), RELEASES[0], strict=True)
+            module.validate(job | {"spec": job["spec"] | change}, RELEASES[0], strict=True)
 
 
 def test_overlays_differ_only_in_options_and_worker_job() -> None:
-    cpu, gpu = (rendered(MANIFESTS / "overlays" / name) for name in OVERLAYS)
-    assert {key for key in cpu if cpu[key] != gpu[key]} == {("ConfigMap", "loscar-options"), ("Job", "loscar-worker")}
+    cpu, gpu = (rendered(MANIFESTS / "overlays" / name) for name in ("cpu", "gpu"))
+    cpu_name, gpu_name = (overlay["ConfigMap", "loscar-options"]["metadata"]["name"] for overlay in (cpu, gpu))
+    different = {key for key in cpu if json.dumps(cpu[key]).replace(cpu_name, gpu_name) != json.dumps(gpu[key])}
+    assert different == {("ConfigMap", "loscar-options"), ("Job", "loscar-worker")}
     for resources, limits, device in ((cpu, {"cpu"}, "cpu"), (gpu, {"cpu", "nvidia.com/gpu"}, "cuda")):
         [worker] = resources["Job", "loscar-worker"]["spec"]["template"]["spec"]["containers"]
         assert set(worker["resources"]["limits"]) - {"memory", "ephemeral-storage"} == limits
         assert resources["ConfigMap", "loscar-options"]["data"]["LOSCAR_DEVICE"] == device
         spec = resources["Job", "loscar-worker"]["spec"]
         assert spec["completions"] == spec["parallelism"], "all workers must run at the same time"
+
+
+@pytest.mark.parametrize("overlay", ["cpu", "gpu"])
+def test_spot_overlay_runs_the_same_workers_in_a_stateful_set(overlay: str) -> None:
+    """A Job would delay each replacement twice as long as the previous one."""
+    job = rendered(MANIFESTS / "overlays" / overlay)["Job", "loscar-worker"]["spec"]
+    spot = rendered(MANIFESTS / "overlays" / f"{overlay}-spot")["StatefulSet", "loscar-worker"]["spec"]
+    assert (spot["replicas"], spot["podManagementPolicy"]) == (job["parallelism"], "Parallel")
+    assert selects(spot["selector"]["matchLabels"], spot["template"])
+    [job_worker], [spot_worker] = (spec["template"]["spec"]["containers"] for spec in (job, spot))
+    assert spot_worker | {"env": None} == job_worker | {"env": None}
+    assert {"name": "LOSCAR_IDLE_WHEN_FINISHED", "value": "yes"} in spot_worker["env"]
 
 
 # --- Consistency between documents ---
@@ -143,7 +152,7 @@ def selects(selector: Document, pod: Document) -> bool:
 
 def test_selectors_and_ports_match_their_pods(manifests: dict[tuple[str, str], Document]) -> None:
     server = manifests["StatefulSet", "loscar-server"]["spec"]
-    worker = manifests["Job", "loscar-worker"]["spec"]["template"]
+    worker = workers_of(manifests)["template"]
     expected = {
         ("Service", "loscar-server"): server["template"],
         ("StatefulSet", "loscar-server"): server["template"],
@@ -203,6 +212,7 @@ def test_server_can_be_evicted_and_updated(manifests: dict[tuple[str, str], Docu
     """The server pauses its run on SIGTERM, and only needs a grace period in which to write a checkpoint."""
     spec = manifests["StatefulSet", "loscar-server"]["spec"]
     assert spec["updateStrategy"]["type"] == "RollingUpdate"
+    assert spec["podManagementPolicy"] == "Parallel", "a pod that cannot start would block its own correction"
     assert manifests["PodDisruptionBudget", "loscar-server"]["spec"]["maxUnavailable"] == spec["replicas"] == 1
     pod = spec["template"]["spec"]
     assert pod["terminationGracePeriodSeconds"] >= 60
@@ -214,6 +224,14 @@ def test_server_can_be_evicted_and_updated(manifests: dict[tuple[str, str], Docu
     )
 
 
+def test_server_is_scheduled_before_the_workers(manifests: dict[tuple[str, str], Document]) -> None:
+    server = manifests["StatefulSet", "loscar-server"]["spec"]["template"]["spec"]
+    priority = manifests["PriorityClass", server["priorityClassName"]]
+    assert priority["value"] > 0
+    assert not priority.keys() & {"globalDefault", "preemptionPolicy"}
+    assert "priorityClassName" not in workers_of(manifests)["template"]["spec"]
+
+
 def test_token_comes_from_an_external_secret(manifests: dict[tuple[str, str], Document]) -> None:
     assert not [kind for kind, _ in manifests if kind == "Secret"]
     for pod in pods(manifests):
@@ -223,14 +241,19 @@ def test_token_comes_from_an_external_secret(manifests: dict[tuple[str, str], Do
     assert "LOSCAR_TOKEN" not in json.dumps(list(manifests.values()))
 
 
-def test_fatal_exit_codes_match_the_systemd_unit(manifests: dict[tuple[str, str], Document]) -> None:
+@pytest.mark.parametrize("overlay", ["cpu", "gpu"])
+def test_exit_codes_match_the_systemd_unit(overlay: str) -> None:
     unit = (ROOT / "deploy" / "systemd" / "loscar-worker@.service").read_text(encoding="utf-8")
     [codes] = re.findall(r"^RestartPreventExitStatus=(.*)$", unit, re.MULTILINE)
-    spec = manifests["Job", "loscar-worker"]["spec"]
-    rules = {rule["action"]: rule for rule in spec["podFailurePolicy"]["rules"]}
-    assert rules["FailIndex"]["onExitCodes"]["values"] == [int(code) for code in codes.split()]
+    spec = workers_of(rendered(MANIFESTS / "overlays" / overlay))
+    rules = {rule["action"]: rule["onExitCodes"] for rule in spec["podFailurePolicy"]["rules"] if "onExitCodes" in rule}
+    # The workers of a new run may meet the previous run's server, which is about to be replaced.
+    assert rules["FailIndex"]["values"] == [
+        code for code in map(int, codes.split()) if code != RunMismatchError.exit_code
+    ]
+    assert rules["Ignore"]["values"] == [InterruptedRunError.exit_code, 128 + signal.SIGTERM], "a pod was deleted"
     [container] = spec["template"]["spec"]["containers"]
-    assert rules["FailIndex"]["onExitCodes"]["containerName"] == container["name"]
+    assert {rule["containerName"] for rule in rules.values()} == {container["name"]}
 
 
 # --- Command lines ---
@@ -238,15 +261,19 @@ def test_fatal_exit_codes_match_the_systemd_unit(manifests: dict[tuple[str, str]
 
 def environment_of(container: Document, manifests: dict[tuple[str, str], Document]) -> dict[str, str]:
     """Return a container's environment variables as the kubelet sets them."""
+    config_maps = {item["metadata"]["name"]: item["data"] for item in manifests.values() if item["kind"] == "ConfigMap"}
     environment: dict[str, str] = {}
     for source in container["envFrom"]:
-        environment |= manifests["ConfigMap", source["configMapRef"]["name"]]["data"]
+        environment |= config_maps[source["configMapRef"]["name"]]
     for variable in container["env"]:
         if "value" in variable:
             environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], variable["value"])
+        elif "fieldRef" in variable["valueFrom"]:
+            assert variable["valueFrom"]["fieldRef"]["fieldPath"].endswith("-index']")
+            environment[variable["name"]] = "0"
         else:
             key = variable["valueFrom"]["configMapKeyRef"]
-            environment[variable["name"]] = manifests["ConfigMap", key["name"]]["data"][key["key"]]
+            environment[variable["name"]] = config_maps[key["name"]][key["key"]]
     return environment
 
 
@@ -274,7 +301,8 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
     path = programs(tmp_path / "bin", 'for word; do printf "%s\\0" "$word"; done')
     for pod in pods(manifests):
         [container] = pod["spec"]["containers"]
-        environment = environment_of(container, manifests)
+        environment = environment_of(container, manifests) | {"LOSCAR_NUM_PARTITIONS": "8"}
+        environment.pop("LOSCAR_IDLE_WHEN_FINISHED", None)
         result = subprocess.run(
             command_of(container, environment),
             env={**environment, "PATH": path},
@@ -294,6 +322,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
             assert args.resume, "without --resume, replacing the pod would lose the run"
         else:
             assert args.server == environment["LOSCAR_SERVERS"]
+            assert (args.slot, args.num_partitions) == ("0", "8")
         mounts = [Path(mount["mountPath"]) for mount in container["volumeMounts"]]
         assert any(args.token_file.is_relative_to(mount) for mount in mounts)
         for file in filter(
@@ -301,6 +330,22 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
         ):
             [inside] = (file.relative_to(mount) for mount in mounts if file.is_relative_to(mount))
             assert inside.parts[0] == environment["LOSCAR_RUN_NAME"], "another run would overwrite the file"
+
+
+def test_entry_point_idles_only_after_a_finished_run(tmp_path: Path, processes: Processes) -> None:
+    environment = {"PATH": programs(tmp_path / "bin", 'exit "$STATUS"'), "LOSCAR_IDLE_WHEN_FINISHED": "yes"}
+    command = [str(tmp_path / "bin" / "loscar-entry"), "worker"]
+    assert processes._start(Process, command, None, environment | {"STATUS": "3"}).wait() == 3
+    finished = processes._start(Process, command, None, environment | {"STATUS": "0"})
+
+    def is_idle() -> bool:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            return any(child.name() == "sleep" for child in descendants(finished.pid))
+        return False
+
+    wait_until(is_idle, "the entry point idles")
+    finished.signal(signal.SIGTERM)
+    assert finished.wait() == 0
 
 
 class Node:

@@ -216,6 +216,7 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
             "--partition dirichlet:-1",
             "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'dirichlet:-1'",
         ),
+        ("--partition by-label", "--partition by-label needs --num-partitions"),
         ("--num-partitions 4 --slot 4", "there is no slot 4 of 4 workers"),
         ("--slot 1e20", "--slot must be at most 4294967295, got '1e20'"),
         ("--slowdown nan", "--slowdown must be a finite number, got 'nan'"),

@@ -31,6 +31,8 @@ metadata:
 spec:
   replicas: 1
   serviceName: loscar-server
+  # With the default policy, a pod that cannot start is never replaced, even after its image or option is corrected.
+  podManagementPolicy: Parallel
   selector:
     matchLabels:
       app.kubernetes.io/name: loscar
@@ -43,6 +45,7 @@ spec:
         app.kubernetes.io/name: loscar
         app.kubernetes.io/component: server
     spec:
+      priorityClassName: loscar-server-first
       automountServiceAccountToken: false
       # The service variables that Kubernetes injects would also start with LOSCAR_.
       enableServiceLinks: false

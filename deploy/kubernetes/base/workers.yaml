@@ -35,12 +35,19 @@ spec:
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
-      # Do not retry errors that would recur or cause harm. docs/reference/exit-codes.md lists the exit codes.
+      # Neither does `kubectl delete pod`, after which a worker exits with 143, or with 130 if it had not joined yet.
+      - action: Ignore
+        onExitCodes:
+          containerName: worker
+          operator: In
+          values: [130, 143]
+      # Do not retry errors that would recur or cause harm. docs/reference/exit-codes.md lists the exit codes. Code 7 is
+      # retried, because the workers of a new run may start before the previous run's server has been replaced.
       - action: FailIndex
         onExitCodes:
           containerName: worker
           operator: In
-          values: [2, 3, 5, 6, 7, 8, 9, 11, 12, 13, 15, 16, 17]
+          values: [2, 3, 5, 6, 8, 9, 11, 12, 13, 15, 16, 17]
   template:
     metadata:
       labels:
@@ -75,6 +82,8 @@ spec:
             - worker
             - --run-name
             - $(LOSCAR_RUN_NAME)
+            - --slot
+            - $(WORKER_INDEX)
             - --task
             - $(LOSCAR_TASK)
             - --partition
@@ -93,6 +102,10 @@ spec:
             - configMapRef:
                 name: loscar-options
           env:
+            - name: WORKER_INDEX
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
             - name: LOSCAR_SECURITY
               value: --token-file /etc/loscar/token --insecure
             - name: LOSCAR_WORKER_CHECKPOINT_DIR

@@ -198,6 +198,8 @@ def run_worker(
     task = load_task(options.task, options.data_dir, batch_size=options.batch_size, lr=options.lr)
     # Checked here, before this worker takes a slot in the run.
     partition(task.labels(), options.partition, options.num_partitions, options.slot or 0, options.seed)
+    if options.partition != "iid" and options.num_partitions is None:
+        raise ConfigError(f"--partition {options.partition} needs --num-partitions, the number of workers")
     model = task.make_model(options.seed).to(choose_device(options.device))
     # The first optimizer imports PyTorch's compiler, which takes seconds. Do that before joining.
     task.make_optimizer(model)

@@ -1,8 +1,23 @@
-# Four workers with one NVIDIA GPU each, using an image that is built for CUDA.
+# Four workers with one NVIDIA GPU each, using an image that is built for CUDA. With the server, they request 17 CPUs and
+# 33 GiB of memory.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - ../../base
+# Set newName to your repository, such as registry.example.net/loscar-server. Nodes keep an image that they have pulled,
+# so give each build a new tag.
+images:
+  - name: loscar-server
+    newName: loscar-server
+    newTag: latest
+  - name: loscar-worker
+    newName: loscar-worker
+    newTag: cuda
+configMapGenerator:
+  - name: loscar-options
+    behavior: merge
+    literals:
+      - LOSCAR_DEVICE=cuda
+      - LOSCAR_THREADS=4
 patches:
-  - path: options.yaml
   - path: workers.yaml

@@ -3,6 +3,8 @@ kind: Job
 metadata:
   name: loscar-worker
 spec:
+  completions: 4
+  parallelism: 4
   template:
     spec:
       tolerations:
@@ -11,7 +13,6 @@ spec:
           effect: NoSchedule
       containers:
         - name: worker
-          image: loscar-worker:cuda
           resources:
             requests:
               cpu: "4"

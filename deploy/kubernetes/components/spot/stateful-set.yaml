@@ -1,0 +1,8 @@
+- {op: replace, path: /apiVersion, value: apps/v1}
+- {op: replace, path: /kind, value: StatefulSet}
+- {op: move, from: /spec/parallelism, path: /spec/replicas}
+- {op: remove, path: /spec/completions}
+- {op: remove, path: /spec/completionMode}
+- {op: remove, path: /spec/backoffLimitPerIndex}
+- {op: remove, path: /spec/podReplacementPolicy}
+- {op: remove, path: /spec/podFailurePolicy}

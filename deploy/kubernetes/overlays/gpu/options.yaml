@@ -1,7 +1,0 @@
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: loscar-options
-data:
-  LOSCAR_DEVICE: cuda
-  LOSCAR_THREADS: "4"
