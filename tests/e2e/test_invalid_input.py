@@ -27,6 +27,7 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 from loscar_core.worker import state_machine as worker_engine
+from loscar_proto.rpc.errors import UNTRUSTED_HINT
 
 UNUSED_ADDRESS = "127.0.0.1:1"
 """An address without a server. The commands should fail before they connect to it."""
@@ -34,6 +35,9 @@ UNUSED_ADDRESS = "127.0.0.1:1"
 RunFailing = Callable[..., str]
 SPECIFIC_HINTS = {
     RUN_DIR_HINT,
+    UNTRUSTED_HINT,
+    "connect to a name that is in the certificate of the server, or of the proxy that terminates TLS",
+    "check the port: a proxy usually serves TLS on port 443",
     "give an address of this machine, or 0.0.0.0 for all interfaces",
     "choose another directory with --checkpoint-dir",
 }
