@@ -105,7 +105,7 @@ def assert_equal_models(directory: Path, *names: str) -> None:
 
 
 JOINING_SCRIPT = """
-import sys
+import sys, time
 
 import loscar
 import torch
@@ -115,6 +115,7 @@ from tiny_task import Tiny
 model = Tiny().build_model()
 optimizer = Tiny().make_optimizer(model)
 with loscar.join(sys.argv[1], model, name="joined") as session:
+    assert len({time.sleep(0.001) or session.elapsed_s for _ in range(5)}) == 5, "the session's clock is too coarse"
     while not session.finished:
         model(torch.randn(8, 12)).square().mean().backward()
         optimizer.step()

@@ -15,7 +15,7 @@ import pytest
 
 from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
-from loscar_proto.system import files
+from loscar_proto.system import files, sockets
 from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.memory import allocate_file_backed
 from loscar_proto.system.processes import to_exit_status
@@ -83,3 +83,16 @@ def test_console_stream_is_not_bypassed() -> None:
     """Python writes to a Windows console through a raw stream that is not a `FileIO` and converts to UTF-16."""
     console = io.TextIOWrapper(io.BufferedWriter(io.BytesIO()), "utf-8")
     assert best_effort_stream(console) is console
+
+
+def test_connection_limit_rises_if_the_system_rejects_the_first_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    """macOS starts with 256 files, and reports an infinite hard limit that it does not grant."""
+    resource = pytest.importorskip("resource")
+
+    def setrlimit(_: int, limits: tuple[int, int]) -> None:
+        if limits[0] > 24576:
+            raise ValueError("current limit exceeds maximum limit")
+
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (256, resource.RLIM_INFINITY))
+    monkeypatch.setattr(resource, "setrlimit", setrlimit)
+    assert sockets.raise_connection_limit() > 10000
