@@ -237,7 +237,7 @@ class Member:
             self.roster[entry.slot] = entry.incarnation
 
     def on_snapshot_request(self, m: pb.SnapshotRequest) -> None:  # the initial model
-        for i in range(0, self.x.size, MAX_CHUNK_SIZE):
+        for i in range(m.offset, self.x.size, MAX_CHUNK_SIZE):
             values = self.x[i : i + MAX_CHUNK_SIZE].tobytes()
             self.send(snapshot_chunk=pb.SnapshotChunk(kind=m.kind, offset=i, total=self.x.size, values=values))
 

@@ -90,17 +90,21 @@ NUM_RECENT_ROUNDS = MAX_FULL_SYNC_ROUNDS
 
 @dataclass(frozen=True, slots=True)
 class PartialSnapshot:
-    """Describes the prefix of the global model that a worker received before its stream broke.
+    """Describes the prefix of a catch-up that a worker received before its stream broke.
 
     Attributes:
         position: Term and round of that model, advanced by the rounds that were committed during the transfer.
         digest: Checksum of the model after that round.
-        filled: Number of parameters received, counted from the first.
+        filled: Number of values received, counted from the first. For a replay, the number of complete rounds.
+        sparse: Whether the catch-up had only the values of the missed rounds.
+        replay: Whether the catch-up replayed the missed rounds.
     """
 
     position: Position
     digest: int
     filled: int
+    sparse: bool = False
+    replay: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +140,8 @@ class Hello:
             if an address did not reply, or if this process has not probed them yet.
         uses_receipts: Whether both sides of the stream send `Receipt` messages.
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
+        was_cut: Whether the worker's previous stream to this server broke, and this is its next attempt. The server
+            then expects further cuts, such as those of a proxy that limits the size or age of a stream.
     """
 
     protocol_version: int
@@ -164,6 +170,7 @@ class Hello:
     probed_position: Position | None = None
     uses_receipts: bool = False
     is_bandwidth_limited: bool = False
+    was_cut: bool = False
 
     @property
     def has_model_state(self) -> bool:
@@ -454,9 +461,15 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """Asks a worker to upload its initial model, or its copy of the global model preceded by a `SnapshotHeader`."""
+    """Asks a worker to upload its initial model, or its copy of the global model preceded by a `SnapshotHeader`.
+
+    Attributes:
+        kind: What to upload.
+        offset: Number of values that the server has from an interrupted upload.
+    """
 
     kind: SnapshotKind
+    offset: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,8 +488,8 @@ class CatchUp:
         inclusion: The last update that the model includes from each worker process, by process ID.
         recent_rounds: The server's last committed rounds, oldest first.
         members: Number of members of the last committed round.
-        resume_offset: With `full`, the number of parameters that the worker keeps from an interrupted transfer. Those
-            of them that `plans` changed are sent first, and then the rest of the model.
+        resume_offset: Number of values, or of replayed rounds, that the worker keeps from an interrupted transfer. With
+            `full`, the kept parameters that `plans` changed are sent first, and then the rest of the model.
         buffers: Without `full`, the number of leading buffer values that follow. The others are unchanged.
         residual_lost_round: Last round whose error-feedback residual was lost because a server recovered from a
             worker's replica; 0 if none was. A straggler's update that was applied before then survives only on the
@@ -507,11 +520,13 @@ class OpenRound:
         plan: Plan of the open round.
         elapsed_s: Run time in seconds.
         pause_ms: Milliseconds from the opening of a round until the workers contribute.
+        resend_from: For each bucket, the offset from which the worker resends its contribution; empty to resend all.
     """
 
     plan: RoundPlan
     elapsed_s: float
     pause_ms: int = 0
+    resend_from: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

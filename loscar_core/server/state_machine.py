@@ -49,7 +49,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.batch_comparison import warn_about_batches
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
+from loscar_core.server.membership.member import MAX_LOGGED_CUTS, CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
@@ -141,7 +141,7 @@ class ServerStateMachine(ServerState):
         """Whether every worker has reported that it has merged the last committed round into its model."""
         if (aggregator := self.aggregator) is None:
             return True
-        return all(
+        return self.now >= self.members.reconnect_deadline_s and all(
             member.replication.snapshot_acked
             and member.stats.merged_round >= aggregator.aggregator_for(member).replica.position.round
             for member in self.members.workers()
@@ -428,10 +428,13 @@ class ServerStateMachine(ServerState):
             for member in self.members.by_peer.values():
                 self.send_welcome(member)
         member = self.members.add(peer, hello, self.now, caller)
-        if self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0:
+        was_included = self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0
+        if was_included or member.stats.last_contribution_s > 0:
             member.mark_contributing()
         self.quorum.on_hello(hello)
-        self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
+        self.effects.append(fx.MemberJoined(member.name, member.slot, caller, member.is_cut_often))
+        if member.stats.num_cuts == MAX_LOGGED_CUTS:
+            self.log(f"the stream of worker {member.name} is cut again and again; further cuts are not logged")
         starts_recovery = hello.position.round > 0 and not self.has_committed_model and not self.handler.is_recovering
         if starts_recovery:
             self._recover()

@@ -223,6 +223,7 @@ class Anchor(GlobalModelReplica):
         self.vector = vector
         self.unread = None
         self.status = AnchorStatus.IN_SYNC
+        self._checksums = None
 
     def free_parameters(self) -> None:
         """Free the parameters after the run has ended."""

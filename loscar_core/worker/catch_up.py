@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -19,7 +19,14 @@ from loscar_core.protocol.global_model_replica import (
     slice_indexer,
 )
 from loscar_core.protocol.inclusion_table import InclusionTable
-from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, PartialSnapshot, SnapshotChunk, SnapshotKind
+from loscar_core.protocol.messages import (
+    AggregateChunk,
+    CatchUp,
+    Commit,
+    PartialSnapshot,
+    SnapshotChunk,
+    SnapshotRequest,
+)
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, RoundPlan, missed_coordinates
 from loscar_core.protocol.term_history import Position
@@ -34,10 +41,14 @@ class RoundReplay:
     Args:
         plans: Plans of the missed rounds.
         make_round: Creates the object that collects the aggregate of a round.
+        num_complete: Number of leading rounds that an earlier stream has delivered.
     """
 
-    def __init__(self, plans: Sequence[RoundPlan], make_round: Callable[[RoundPlan], WorkerRound]) -> None:
-        self._rounds = map(make_round, plans)  # Lazily, because each round holds an array of its size.
+    def __init__(
+        self, plans: Sequence[RoundPlan], make_round: Callable[[RoundPlan], WorkerRound], num_complete: int = 0
+    ) -> None:
+        self.num_complete = num_complete
+        self._rounds = map(make_round, plans[num_complete:])  # Lazily, because each round holds an array of its size.
         self._current = next(self._rounds, None)
 
     @property
@@ -58,6 +69,7 @@ class RoundReplay:
         if not current.is_complete:
             return None
         self._current = next(self._rounds, None)
+        self.num_complete += 1
         return current
 
 
@@ -73,6 +85,8 @@ class IncomingSnapshot:
         filled: Number of values that have arrived.
         patch_indices: In a resumed transfer, the coordinates that arrived before the interruption but changed since.
             The server sends them first. None once they have arrived.
+        patch_values: The values for `patch_indices`. They enter `values` together, so that the transfer can resume
+            from the same state if the stream breaks again.
         num_patched: Number of values for `patch_indices` that have arrived.
         previous_vectors: If the snapshot replaces an entire anchor or a range of it, the anchor's values and an array
             for a copy of them, for the merge. The copy of an entire anchor grows with each chunk, because copying a
@@ -87,6 +101,7 @@ class IncomingSnapshot:
     num_parameters: int
     filled: int = 0
     patch_indices: Indices | None = None
+    patch_values: Floats = field(default_factory=lambda: np.empty(0, np.float32))
     num_patched: int = 0
     previous_vectors: tuple[Floats, Floats] | None = None
     replay: RoundReplay | None = None
@@ -126,9 +141,10 @@ class IncomingSnapshot:
                 vector, copy = self.previous_vectors
                 copy[start:end] = vector[start:end]
         else:
-            self.values[patch[start:end]] = values
+            self.patch_values[start:end] = values
             self.num_patched = end
             if end == total:
+                self.values[patch] = self.patch_values
                 self.patch_indices = None
 
     def add_replayed_chunk(self, chunk: AggregateChunk) -> None:
@@ -196,24 +212,25 @@ class SnapshotReceiver:
         self._interrupted: IncomingSnapshot | None = None
 
     def interrupt(self) -> None:
-        """Abort the model download. If it covers the entire model, keep the received values so that it can resume."""
+        """Abort the model download, and keep the received values so that it can resume."""
         snapshot = self.incoming
         self.incoming = None
-        if snapshot is not None and snapshot.indices is None and snapshot.filled and snapshot.patch_indices is None:
+        if snapshot is not None and snapshot.patch_indices is None:
             self._interrupted = snapshot
 
     def finish(self) -> None:
         """End the transfer after the last value has arrived."""
-        self.incoming = None
+        self.incoming = self._interrupted = None
 
-    def partial_snapshot(self, num_parameters: int) -> PartialSnapshot | None:
+    def partial_snapshot(self) -> PartialSnapshot | None:
         """Return how far the interrupted model download got, to report it on reconnecting; None if there is none."""
         snapshot = self._interrupted
         if snapshot is None:
             return None
-        return PartialSnapshot(
-            snapshot.catch_up.position, snapshot.catch_up.digest, min(snapshot.filled, num_parameters)
-        )
+        position, digest = snapshot.catch_up.position, snapshot.catch_up.digest
+        if snapshot.replay is not None:
+            return PartialSnapshot(position, digest, snapshot.replay.num_complete, replay=True)
+        return PartialSnapshot(position, digest, snapshot.filled, sparse=snapshot.indices is not None)
 
     def begin(
         self, catch_up: CatchUp, config: RunConfig, anchor: GlobalModelReplica, *, is_first: bool
@@ -230,19 +247,34 @@ class SnapshotReceiver:
             MalformedMessageError: If the announced sizes are invalid, or the transfer cannot be resumed at that offset.
         """
         self.interrupt()
+        if catch_up.resume_offset:
+            self._check_resume_offset(catch_up)
+        else:
+            self._interrupted = None  # Free its memory before allocating the new snapshot.
         if catch_up.replay:
-            self._interrupted = None
             self.incoming = self._begin_replay(catch_up, config.seed, anchor)
             return self.incoming
         missed = None
         if catch_up.resume_offset or not catch_up.full:
             missed = missed_coordinates(config.seed, anchor.vector.size, catch_up.plans, self._sizes)
-        if catch_up.resume_offset:
-            self.incoming = self._resume(catch_up, missed, anchor.vector.size)
-        else:
-            self._interrupted = None  # Free its memory before allocating the new snapshot.
-            self.incoming = self._allocate(catch_up, missed, anchor, is_first=is_first)
-        return self.incoming
+        if catch_up.resume_offset and catch_up.full:
+            self.incoming = self._resume(catch_up, missed)
+            return self.incoming
+        snapshot = self._allocate(catch_up, missed, anchor, is_first=is_first)
+        if (interrupted := self._interrupted) is not None:
+            if catch_up.plans != interrupted.catch_up.plans or catch_up.resume_offset > snapshot.values.size:
+                raise MalformedMessageError("cannot resume a partial catch-up with other rounds")
+            snapshot.filled = catch_up.resume_offset
+            snapshot.values[: snapshot.filled] = interrupted.values[: snapshot.filled]
+        self.incoming = snapshot
+        return snapshot
+
+    def _check_resume_offset(self, catch_up: CatchUp) -> None:
+        """Raise MalformedMessageError unless an interrupted transfer of the same kind has reached the offset."""
+        partial, offset = self.partial_snapshot(), catch_up.resume_offset
+        kind = (not (catch_up.full or catch_up.replay), catch_up.replay)
+        if partial is None or (partial.sparse, partial.replay) != kind or offset > partial.filled:
+            raise MalformedMessageError(f"cannot resume a snapshot at offset {offset}: no transfer stopped there")
 
     def _begin_replay(self, catch_up: CatchUp, seed: int, anchor: GlobalModelReplica) -> IncomingSnapshot:
         """Copy the range of the anchor that the missed rounds change to a file, to add their aggregates there."""
@@ -257,6 +289,16 @@ class SnapshotReceiver:
         values = self._array_pool.allocate_on_disk(size + buffer_size)
         values[:size] = anchor.vector[span]
         values[size:] = anchor.buffers
+        if (interrupted := self._interrupted) is not None:
+            assert isinstance(interrupted.indices, slice)
+            assert interrupted.replay is not None
+            old_plans, old_size = interrupted.catch_up.plans, interrupted.num_parameters
+            if plans[: len(old_plans)] != old_plans or catch_up.resume_offset != interrupted.replay.num_complete:
+                raise MalformedMessageError("cannot resume a replay with other rounds")
+            start = interrupted.indices.start - span.start  # Further rounds may have widened the range.
+            values[start : start + old_size] = interrupted.values[:old_size]
+            values[size:] = interrupted.values[old_size:]
+            self._interrupted = None
 
         def make_round(plan: RoundPlan) -> WorkerRound:
             return make_worker_round(plan, seed, num_parameters, buffer_size, self._sizes, self._array_pool)
@@ -268,20 +310,22 @@ class SnapshotReceiver:
             size,
             filled=values.size,
             previous_vectors=(anchor.vector[span], self._array_pool.allocate_on_disk(size)),
-            replay=RoundReplay(plans, make_round),
+            replay=RoundReplay(plans, make_round, catch_up.resume_offset),
         )
 
-    def _resume(self, catch_up: CatchUp, missed: Indices | None, num_parameters: int) -> IncomingSnapshot:
-        """Continue the interrupted transfer. `missed` are the coordinates that changed since the interruption."""
-        interrupted = self._interrupted
-        self._interrupted = None
-        offset = catch_up.resume_offset
-        max_offset = min(interrupted.filled, num_parameters) if catch_up.full and interrupted is not None else 0
-        if offset > max_offset or interrupted is None or missed is None:
-            raise MalformedMessageError(f"cannot resume a snapshot at offset {offset}: no transfer stopped there")
-        patch = missed[missed < offset]
-        patch_indices = patch if patch.size else None
-        return replace(interrupted, catch_up=catch_up, filled=offset, patch_indices=patch_indices, num_patched=0)
+    def _resume(self, catch_up: CatchUp, missed: Indices | None) -> IncomingSnapshot:
+        """Continue the interrupted full snapshot. `missed` are the coordinates that changed since the interruption."""
+        if self._interrupted is None or missed is None:
+            raise MalformedMessageError("cannot resume a snapshot of which too many coordinates have changed")
+        patch = missed[missed < catch_up.resume_offset]
+        return replace(
+            self._interrupted,
+            catch_up=catch_up,
+            filled=catch_up.resume_offset,
+            patch_indices=patch if patch.size else None,
+            patch_values=np.empty(patch.size, np.float32),
+            num_patched=0,
+        )
 
     def _allocate(
         self, catch_up: CatchUp, missed: Indices | None, anchor: GlobalModelReplica, *, is_first: bool
@@ -320,9 +364,9 @@ def _covering_range(plans: Sequence[RoundPlan], seed: int, num_parameters: int) 
     return slice(start, stop)
 
 
-def snapshot_chunks(replica: GlobalModelReplica, kind: SnapshotKind, chunk_size: int) -> Iterator[SnapshotChunk]:
-    """Yield a model's parameters and buffers as messages of `chunk_size` values, which may share its memory."""
+def snapshot_chunks(replica: GlobalModelReplica, request: SnapshotRequest, chunk_size: int) -> Iterator[SnapshotChunk]:
+    """Yield the requested values of a model as messages of `chunk_size` values, which may share its memory."""
     total = replica.vector.size + replica.buffers.size
-    for start in range(0, total, chunk_size):
+    for start in range(request.offset, total, chunk_size):
         values = replica.snapshot_values(None, start, min(start + chunk_size, total))
-        yield SnapshotChunk(kind, start, total, as_bytes(values.astype("<f4", copy=False)))
+        yield SnapshotChunk(request.kind, start, total, as_bytes(values.astype("<f4", copy=False)))

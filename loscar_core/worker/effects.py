@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from loscar_core.data.micro_batch_schedule import MicroBatchAssignment
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.messages import Goodbye, WorkerMessage
+from loscar_core.protocol.messages import Goodbye, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
 from loscar_core.worker.encoded_vector import EncodedVector
@@ -174,6 +174,8 @@ class InitialModelRequested:
 
     The caller must read the model again and send the result of `WorkerStateMachine.initial_model_chunks`.
     """
+
+    request: SnapshotRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ The engine coordinates these components, none of which calls it back:
     ContributionBuilder   encodes snapshots of the local model
     ContributionLog       tracks which contributions the global model includes
     SnapshotReceiver      receives the global model during a catch-up
+    TransferMonitor       notices whether a stream has advanced the worker
 """
 
 from __future__ import annotations
@@ -93,6 +94,7 @@ from loscar_core.worker.reconcile_contributions import (
 )
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.run_state import JoinedRun, RunProgress
+from loscar_core.worker.transfer_monitor import TransferMonitor
 
 
 class WorkerStateMachine:
@@ -120,6 +122,7 @@ class WorkerStateMachine:
         anchor: The worker's copy of the global model.
         contribution_log: The worker's recent updates, and whether the global model includes them.
         snapshot_receiver: Downloads the global model after the worker has missed rounds.
+        transfers: Counts the advances of uploads and downloads.
         plan: Description of the open round; None while the worker is disconnected or no round is open.
         open_round: State of the open round; None if `plan` is None or announces the end of the run.
         bytes_down: Payload bytes of all aggregates that were received.
@@ -150,6 +153,7 @@ class WorkerStateMachine:
             self.anchor = Anchor.initial(vector, buffers)
         self.contribution_log = ContributionLog()
         self.snapshot_receiver = SnapshotReceiver(sizes, self.array_pool)
+        self.transfers = TransferMonitor()
         self.plan: RoundPlan | None = None
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
@@ -157,6 +161,7 @@ class WorkerStateMachine:
         self._route = KnownServers()
         self._run = JoinedRun(run_id, finished_run_marker)
         self._progress = RunProgress()
+        self._resend_from: tuple[int, ...] = ()
         self._builder = ContributionBuilder(layout, sizes.message_bytes)
 
     # --- Read-only state, documented in the classes that own it ---------------------------------------------
@@ -355,9 +360,14 @@ class WorkerStateMachine:
         """Set the approximate size of the messages of future contributions, to adapt it to the bandwidth."""
         self._builder.set_message_bytes(message_bytes)
 
-    def make_hello(self) -> Hello:
-        """Discard the state of the previous stream, and return the first message of a new stream."""
+    def make_hello(self, *, was_cut: bool = False) -> Hello:
+        """Discard the state of the previous stream, and return the first message of a new stream.
+
+        Args:
+            was_cut: Whether the previous stream led to the same server and broke just now.
+        """
         self.on_disconnect()
+        self.transfers.on_new_stream()
         anchor = self.anchor
         checksum, previous_checksum = anchor.checksums()
         return Hello(
@@ -377,7 +387,7 @@ class WorkerStateMachine:
             other_servers=self._route.has_other_servers,
             further_address=self._route.is_fallback_address,
             any_run=self._may_switch_run,
-            partial_snapshot=self.snapshot_receiver.partial_snapshot(anchor.vector.size),
+            partial_snapshot=self.snapshot_receiver.partial_snapshot(),
             shard=self.shard,
             secret=self.secret,
             previous_checksum=previous_checksum,
@@ -385,6 +395,7 @@ class WorkerStateMachine:
             elapsed_s=max(0.0, self.elapsed_s),
             inclusion=anchor.inclusion.entries_for_worker(self.incarnation),
             probed_position=self._route.probed_position,
+            was_cut=was_cut,
         )
 
     def on_disconnect(self) -> None:
@@ -392,6 +403,8 @@ class WorkerStateMachine:
         self.plan = self.open_round = None
         self._membership.on_disconnect()
         self.snapshot_receiver.interrupt()
+        if (partial := self.snapshot_receiver.partial_snapshot()) is not None:
+            self.transfers.on_download_interrupted(partial.filled)
         self.array_pool.clear()
 
     def make_heartbeat(self, timestamp_ns: int, report: WorkerReport) -> Heartbeat:
@@ -429,7 +442,7 @@ class WorkerStateMachine:
             case SnapshotChunk():
                 return self._on_snapshot_chunk(message)
             case OpenRound():
-                return self._open_round(message.plan, message.elapsed_s, message.pause_ms)
+                return self._open_round(message.plan, message.elapsed_s, message.pause_ms, message.resend_from)
             case HeartbeatReply():
                 self._progress.on_heartbeat_reply(message)
                 return [HeartbeatAcked(message.timestamp_ns, message.data, message.micro_batches)]
@@ -440,7 +453,7 @@ class WorkerStateMachine:
             case CatchUp():
                 return self._on_catch_up(message)
             case SnapshotRequest():
-                return self._on_snapshot_request(message.kind)
+                return self._on_snapshot_request(message)
             case StopRun():
                 self._run.set_stop_request(message)
                 return [SendMessage(message)]
@@ -483,7 +496,9 @@ class WorkerStateMachine:
 
     # --- Rounds ---------------------------------------------------------------------------------------------
 
-    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int) -> list[WorkerEffect]:
+    def _open_round(
+        self, plan: RoundPlan, elapsed_s: float, pause_ms: int, resend_from: tuple[int, ...] = ()
+    ) -> list[WorkerEffect]:
         config = self._run.require_config()
         snapshot = self.snapshot_receiver.incoming
         position = self.anchor.position if snapshot is None else snapshot.catch_up.position
@@ -506,6 +521,9 @@ class WorkerStateMachine:
                 raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
             buffer_size = self.anchor.buffers.size
             self.open_round = make_worker_round(plan, config.seed, size, buffer_size, self.sizes, self.array_pool)
+            if len(resend_from) not in (0, len(self.open_round.buckets)):
+                raise MalformedMessageError(f"round {plan.round} does not have {len(resend_from)} buckets to resend")
+        self._resend_from = resend_from
         if snapshot is None:
             effects += self._enter_round()
         return effects
@@ -523,7 +541,7 @@ class WorkerStateMachine:
             effects.append(ContributionsResolved(plan.round))
         record = self.contribution_log.in_flight_record(plan.round)
         if record is not None:  # Send the same values again instead of taking a new snapshot.
-            effects += map(SendMessage, record.resend(self.term))
+            effects += map(SendMessage, self._resend(record))
         elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
             # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
             effects.append(ContributionsResolved(later_round))
@@ -531,6 +549,14 @@ class WorkerStateMachine:
             open_round.request_model_snapshot(contributed=record is not None, pause_s=self._progress.sync_interval_s)
         )
         return effects
+
+    def _resend(self, record: ContributionRecord) -> Sequence[Contribution]:
+        """Return the messages of a contribution in flight that the server lacks."""
+        offsets = self._resend_from
+        messages = record.resume(self.term, offsets, self.message_bytes) if offsets else record.resend(self.term)
+        if messages:
+            self.transfers.on_upload(record.plan.round, sum(offsets))
+        return messages
 
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
@@ -609,6 +635,7 @@ class WorkerStateMachine:
             total_steps=total_steps,
         )
         self.contribution_log.add(record)
+        self.transfers.on_upload(record.plan.round, 0)
         return record.messages
 
     def _on_aggregate_chunk(self, chunk: AggregateChunk) -> list[WorkerEffect]:
@@ -672,6 +699,7 @@ class WorkerStateMachine:
             self.plan = self.open_round = None
             return [SendMessage(ResyncRequest(commit.round))]
         self._log_outcome(open_round, commit, record, mask)
+        self.transfers.on_new_global_model()
 
         indices = None if plan.selection is SelectionKind.ALL else open_round.indexer
         before, after = change
@@ -747,6 +775,8 @@ class WorkerStateMachine:
         anchor = self.anchor
         catch_up = snapshot.catch_up
         self.snapshot_receiver.finish()
+        if snapshot.values.size or not self.initialized:
+            self.transfers.on_new_global_model()
         missed_rounds = catch_up.position.round - self.last_round
         predecessor = None
         if self.previous_process_may_be_running:
@@ -805,19 +835,20 @@ class WorkerStateMachine:
         )
         return [*discard_local_progress(self.contribution_log, self.anchor, self.anchor.buffers), warning]
 
-    def _on_snapshot_request(self, kind: SnapshotKind) -> list[WorkerEffect]:
+    def _on_snapshot_request(self, request: SnapshotRequest) -> list[WorkerEffect]:
         """Upload the worker's copy of the global model, either as the run's initial model or to a recovering server."""
         anchor = self.anchor
-        if kind is SnapshotKind.INITIAL_MODEL and anchor.status is AnchorStatus.RECEIVING:
-            return [InitialModelRequested()]
+        self.transfers.on_upload(0, request.offset)
+        if request.kind is SnapshotKind.INITIAL_MODEL and anchor.status is AnchorStatus.RECEIVING:
+            return [InitialModelRequested(request)]
         anchor.read_own_parameters()
         effects: list[WorkerEffect] = []
-        if kind is SnapshotKind.ANCHOR:
+        if request.kind is SnapshotKind.ANCHOR:
             header = anchor.snapshot_header(self._run.require_config(), self.elapsed_s, NUM_RECENT_ROUNDS)
             effects.append(SendMessage(replace(header, digest=anchor.reported_digest)))
-        return [*effects, *map(SendMessage, snapshot_chunks(anchor, kind, self.sizes.snapshot_chunk_size))]
+        return [*effects, *map(SendMessage, snapshot_chunks(anchor, request, self.sizes.snapshot_chunk_size))]
 
-    def initial_model_chunks(self, vector: Floats) -> Iterator[SnapshotChunk]:
+    def initial_model_chunks(self, request: SnapshotRequest, vector: Floats) -> Iterator[SnapshotChunk]:
         """Adopt `vector`, the model's flat float32 parameters, as the global model and return its upload messages."""
         self.anchor.restore_initial_vector(vector)
-        return snapshot_chunks(self.anchor, SnapshotKind.INITIAL_MODEL, self.sizes.snapshot_chunk_size)
+        return snapshot_chunks(self.anchor, request, self.sizes.snapshot_chunk_size)

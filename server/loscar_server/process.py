@@ -55,10 +55,12 @@ SECOND_INTERRUPT_WINDOW_S = 5.0
 def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
     """Return the log level and message for an event that the state machine emits, or None if it is not logged."""
     match effect:
-        case fx.MemberJoined(name, slot, caller):
-            return logging.INFO, f"{name} joined at slot {slot}" + (f" ({caller})" if caller.address else "")
-        case fx.MemberLeft(departure):
-            return logging.INFO, f"{departure.name} left: {departure.reason.value}" + (
+        case fx.MemberJoined(name, slot, caller, is_routine):
+            level = logging.DEBUG if is_routine else logging.INFO
+            return level, f"{name} joined at slot {slot}" + (f" ({caller})" if caller.address else "")
+        case fx.MemberLeft(departure, is_routine):
+            level = logging.DEBUG if is_routine else logging.INFO
+            return level, f"{departure.name} left: {departure.reason.value}" + (
                 f" ({departure.detail})" if departure.detail else ""
             )
         case fx.RunStarted(position, members):

@@ -105,6 +105,7 @@ class ParameterService:
         self._streams = StreamTable()
         self._all_reducer = AllReducer(machine, self.admission.limits.max_all_reduce_bytes)
         self._final_save = FinalCheckpointGate(save_final_state, self._apply_effects)
+        self._downloads = ModelDownloads(machine, self.admission, on_effect, allocate_copy)
         self._stop_replicated = asyncio.Event()
         self._last_status_call_s = -math.inf
 
@@ -275,6 +276,7 @@ class ParameterService:
                 last_check_s = now
                 self._drop_stalled(now)
                 self._drop_revoked()
+                self._downloads.release_abandoned()
                 self._poll_all_reduces()
             wakeup_s = self.machine.next_wakeup()
             sleep_s = (
@@ -310,14 +312,17 @@ class ParameterService:
     async def wait_for_final_model_delivery(self) -> None:
         """Wait until every worker has received the final model or has disconnected."""
         while not self.machine.all_workers_synced:
-            await self.wait_for_streams_closed(DELIVERY_POLL_INTERVAL_S)
+            if self._streams.by_peer:
+                await self.wait_for_streams_closed(DELIVERY_POLL_INTERVAL_S)
+            else:  # A worker whose stream was cut is about to return.
+                await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
 
     async def wait_for_fetches(self) -> None:
         """Wait for model downloads in progress, which can take longer than `--linger` for a large model."""
-        if self.admission.num_fetches:
+        if self._downloads.is_busy:
             log.info("waiting for model downloads to finish")
         deadline_s = self.clock() + MAX_FETCH_WAIT_S
-        while self.admission.num_fetches and self.clock() < deadline_s:  # noqa: ASYNC110
+        while self._downloads.is_busy and self.clock() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
 
     async def wait_for_status_clients(self) -> None:
@@ -379,7 +384,6 @@ class ParameterService:
 
         Requests are passed in as bytes, so that the service itself can reject and count malformed ones.
         """
-        downloads = ModelDownloads(self.machine, self.admission, self._on_effect, self._allocate_copy)
         methods = {
             "Train": grpc.stream_stream_rpc_method_handler(self.handle_train_stream),
             "Status": grpc.unary_unary_rpc_method_handler(
@@ -388,7 +392,7 @@ class ParameterService:
             "Stop": grpc.unary_unary_rpc_method_handler(
                 self.stop_run, response_serializer=pb.StopReply.SerializeToString
             ),
-            "FetchModel": grpc.unary_stream_rpc_method_handler(downloads.fetch_model),
+            "FetchModel": grpc.unary_stream_rpc_method_handler(self._downloads.fetch_model),
         }
         handler: grpc.GenericRpcHandler = grpc.method_handlers_generic_handler(SERVICE_NAME, methods)
         return handler

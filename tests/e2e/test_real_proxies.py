@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import signal
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from audited_workers import AuditedWorkers, free_address
 from processes import Processes, Server
 from real_proxies import HIDDEN_HOST, NGINX_DIRECTIVES, RealProxies, RealProxy
@@ -217,3 +219,53 @@ def test_wrong_security_options_at_tls_proxy_get_matching_hints(
         status = processes.loscar("status", *flags)
         assert status.wait() != 0
         assert hint in status.err
+
+
+LIMITED_WORKER = """
+import logging, sys, time, torch, loscar
+logging.basicConfig(level=logging.INFO)
+address, ca, name, output = sys.argv[1:]
+model = torch.nn.ParameterList([torch.randn(3_000_000)])
+with loscar.join(address, model, name=name, token="secret", tls_ca=ca) as session:
+    torch.save(model[0].detach().clone(), f"{output}.first")
+    while not session.finished:
+        model[0].data += 1
+        session.step()
+        time.sleep(0.05)
+torch.save(model[0].detach(), output)
+print(session.steps, session.reconnects)
+"""
+LIMITED_PROXIES: dict[str, tuple[StartProxy, str]] = {
+    "nginx-default": (lambda proxies, upstream: proxies.nginx_grpc(upstream, ""), "client_max_body_size"),
+    "nginx-8m": (
+        lambda proxies, upstream: proxies.nginx_grpc(upstream, "client_max_body_size 8m;"),
+        "client_max_body_size",
+    ),
+    "traefik-2s": (lambda proxies, upstream: proxies.traefik(upstream, "2s"), "readTimeout"),
+}
+
+
+@pytest.mark.parametrize("name", LIMITED_PROXIES)
+def test_run_through_proxy_that_cuts_every_stream_loses_no_step(
+    name: str, processes: Processes, proxies: RealProxies, tmp_path: Path
+) -> None:
+    """The model and the final round have 12 MB, and each ordinary round has 3 MB. Every step adds 1 to all weights."""
+    start_proxy, setting = LIMITED_PROXIES[name]
+    flags = ["--token", "secret", "--min-workers", "2", "--duration", "15s", "--aggregation", "mean"]
+    server = processes.server(*flags, "--density", "0.25", "--wire-dtype", "float32")
+    proxy = start_proxy(proxies, server.address)
+    script = tmp_path / "worker.py"
+    script.write_text(LIMITED_WORKER)
+    command = f"exec {sys.executable} {script} {proxy.address} {proxies.ca}"
+    workers = [processes.shell(f"{command} w{index} {tmp_path}/w{index}") for index in range(2)]
+    for worker in workers:
+        assert worker.wait(200) == 0, worker.err
+        assert setting in worker.err
+        assert len(worker.err.splitlines()) < 40
+    print(*(worker.out + worker.err for worker in workers), server.err)
+    assert "lacks the last progress" not in server.err
+    assert server.err.count(" joined") < 20
+    first, final, other = (torch.load(tmp_path / file) for file in ("w0.first", "w0", "w1"))
+    assert torch.equal(final, other)
+    mean_steps = sum(int(worker.out.split()[0]) for worker in workers) / 2
+    torch.testing.assert_close(final - first, torch.full_like(final, mean_steps), rtol=0, atol=0.01)

@@ -112,7 +112,7 @@ def no_majority(patch: pytest.MonkeyPatch) -> RandomSchedule:
         if not holders:
             return None
         chosen = holders[0]
-        return RecoverySource(chosen.peer, chosen.position, chosen.digest, chosen.checksum, 1, False)
+        return RecoverySource(chosen.peer, chosen.position, chosen.digest, 1, False)
 
     patch.setattr(server_search, "choose_recovery_source", first)
     return KILLS

@@ -100,6 +100,21 @@ def test_interrupted_replay_leaves_the_anchor_intact() -> None:
     worker.assert_in_sync()
 
 
+@pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP])
+def test_interrupted_replay_resumes_while_rounds_continue(selection: SelectionKind) -> None:
+    worker = AbsentWorker(6, selection)
+    for _ in range(4):
+        messages = worker.reconnect()
+        first = next(index for index, message in enumerate(messages) if isinstance(message, AggregateChunk))
+        worker.receive(messages[: first + 2])
+        worker.server.drop(worker.peer)
+        worker.run_rounds(1)
+    messages = worker.reconnect()
+    assert sum(isinstance(message, AggregateChunk) for message in messages) == 2
+    worker.receive(messages)
+    worker.assert_in_sync()
+
+
 @pytest.mark.parametrize("fault", ["no plans", "gap", "too many coordinates", "skipped round", "snapshot values"])
 def test_malformed_replay_is_rejected(fault: str) -> None:
     worker = AbsentWorker(3)

@@ -16,6 +16,7 @@ from loscar_core.protocol.messages import (
     Goodbye,
     Heartbeat,
     HeartbeatReply,
+    Leave,
     LeaveReason,
     OpenRound,
     SnapshotChunk,
@@ -168,7 +169,7 @@ def test_donor_that_leaves_during_the_transfer_is_replaced() -> None:
     server.hello(1)
     server.hello(2)
     server.send(1, SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, 8, server.vector[:3].tobytes()))
-    server.drop(1)
+    server.send(1, Leave(LeaveReason.LEFT))
     assert server.machine.phase is ServerPhase.WAITING
     server.hello(3)
     assert server.last(2, SnapshotRequest) is not None
@@ -275,7 +276,7 @@ def test_donor_that_stalls_is_replaced(kind: SnapshotKind) -> None:
             server.tick(server.now + 1)
 
     def donors() -> list[int]:
-        return [p for p in range(1, 10) if SnapshotRequest(kind) in server.received(p, SnapshotRequest)]
+        return [p for p in range(1, 10) if any(m.kind is kind for m in server.received(p, SnapshotRequest))]
 
     for peer in (1, 2, 3):
         server.hello(peer, **report)

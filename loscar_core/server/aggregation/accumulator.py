@@ -267,6 +267,7 @@ class RoundAccumulator:
             keeps_encoded = wire_dtype.itemsize < 1 or (saves_memory and wire_dtype is not WireDtype.FLOAT32)
             self._sums.append(BucketSum(bucket, wire_dtype, keeps_encoded))
         self._num_open = len(self._sums)
+        self._interrupted_slots: set[int] = set()
         self._replica = replica
         self._residual = residual
         self._weight_fn = weight_fn
@@ -313,6 +314,10 @@ class RoundAccumulator:
     def has_received_all_buckets(self, slot: int) -> bool:
         """Return whether the worker with index `slot` has sent its complete update for this round."""
         return all(slot in state.received for state in self._sums)
+
+    def has_values_from(self, slot: int) -> bool:
+        """Return whether the worker with index `slot` has sent its whole update for any bucket."""
+        return any(slot in state.received for state in self._sums)
 
     def has_sent_values(self, slot: int) -> bool:
         """Return whether a worker's complete update has values in more than half of the round's parameter ranges.
@@ -363,6 +368,23 @@ class RoundAccumulator:
         for state in self._sums:
             state.incoming.pop(slot, None)
 
+    def keep_partial_contribution(self, slot: int) -> None:
+        """Keep the incomplete upload of a worker whose stream was cut. The worker may continue it or begin again."""
+        self._interrupted_slots.add(slot)
+
+    def resend_offsets(self, slot: int) -> tuple[int, ...]:
+        """Return, for each bucket, the offset from which the round still needs the values of the worker in `slot`."""
+        return tuple(
+            state.bucket.size
+            if slot in state.received or state.aggregate_chunks is not None
+            else self._num_received(state, slot)
+            for state in self._sums
+        )
+
+    def _num_received(self, state: BucketSum, slot: int) -> int:
+        """Return the number of values that have arrived of a worker's incomplete update for one bucket."""
+        return state.incoming[slot].filled if slot in state.incoming else 0
+
     def add(self, slot: int, message: Contribution) -> bool:
         """Add one chunk of the update of the worker with index `slot` to its bucket (a range of the round's values).
 
@@ -383,6 +405,10 @@ class RoundAccumulator:
             raise SelectionMismatchError(f"round {self.plan.round}: the contribution selects other coordinates")
         if not 0 <= message.bucket < len(self.buckets):
             raise MalformedMessageError(f"bucket index must be below {len(self.buckets)}, got {message.bucket}")
+        if slot in self._interrupted_slots:
+            self._interrupted_slots.remove(slot)
+            if message.offset == 0:
+                self.drop_partial_contribution(slot)
         state = self._sums[message.bucket]
         if state.bucket.is_buffer:
             return self._add_dense_chunk(state, slot, message)

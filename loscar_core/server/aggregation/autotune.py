@@ -168,7 +168,7 @@ class WorkerSpeedEstimator:
 
     def on_upload_finished(self, now: float) -> None:
         """Record that the contribution is complete."""
-        if self._upload_bytes:
+        if self._upload_bytes and self._upload_started_s > -math.inf:  # It may have begun on another stream.
             self._upload_samples_s.append((now - self._upload_started_s) / self._upload_bytes)
 
     def on_report(self, report: WorkerReport, now: float) -> None:

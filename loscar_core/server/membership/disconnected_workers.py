@@ -48,6 +48,11 @@ class DisconnectedWorkers:
             if name:
                 self._by_name[name] = worker_id
 
+    def renew(self, member: Member, now: float) -> None:
+        """Restart the time for which an absent worker is expected, because it was connected until `now`."""
+        for worker_id in self.matching_worker_ids(member):
+            self._absences[worker_id].since_s = now
+
     def matching_worker_ids(self, member: Member) -> set[bytes]:
         """Return the IDs of the disconnected workers that have the same worker ID or name as the connected `member`."""
         return {member.worker_id, self._by_name.get(member.name, b"")} & self._absences.keys()

@@ -12,12 +12,13 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from loscar_core.backports import StrEnum
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
-from loscar_core.protocol.messages import Contribution, Heartbeat, Hello, PartialSnapshot, WorkerReport
+from loscar_core.protocol.messages import AggregateChunk, Contribution, Heartbeat, Hello, PartialSnapshot, WorkerReport
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices
@@ -27,6 +28,13 @@ from loscar_core.server.config import ServerLimits
 
 MIN_DEADLINE_S = 10.0
 """Lower bound of a member's deadline, so that a pause of a few seconds does not count as a failure."""
+
+RECONNECT_GRACE_S = 5.0
+"""How long the server waits for a worker whose stream was cut again, since it came back at once the last time."""
+
+MAX_LOGGED_CUTS = 3
+MAX_CUT_INTERVAL_S = 600.0
+"""The log shows at most `MAX_LOGGED_CUTS` consecutive cuts of streams that were younger than this."""
 
 MAX_LATENCY_SAMPLES = 16
 RECENT_LATENCY_SAMPLES = 3
@@ -116,6 +124,8 @@ class SnapshotTransfer:
         offset: Number of values already handed to the transport.
         growth: Multiple of `chunk_size` that is handed to the transport at a time.
         last_sent_s: Server time at which the member's empty outbox was last refilled.
+        first_chunk_size: If not 0, chunks begin at this size and grow with `num_sent`, because the stream may be cut.
+        num_sent: Number of values handed to the current stream.
     """
 
     indices: Indices | None
@@ -124,6 +134,8 @@ class SnapshotTransfer:
     offset: int = 0
     growth: int = 1
     last_sent_s: float = -math.inf
+    first_chunk_size: int = 0
+    num_sent: int = 0
 
 
 @dataclass(slots=True)
@@ -136,7 +148,7 @@ class ReplicationProgress:
         state: The data that is being sent.
         transfer: The snapshot in progress. It is set exactly in the state `SENDING_SNAPSHOT`.
         sent_round: Last round whose commit was queued for the member; 0 if it needs a full snapshot.
-        partial_snapshot: Prefix that the member holds of an interrupted full snapshot.
+        partial_snapshot: Prefix that the member holds of an interrupted catch-up.
         chunk_size: Reduced number of values per snapshot message after a transfer fell behind; 0 for the default.
         chunk_bytes: Largest message size that suits the member's link.
         backlog_rounds: Number of rounds committed since the outbox was last empty.
@@ -145,6 +157,8 @@ class ReplicationProgress:
         snapshot_acked: Whether the member acknowledged the latest catch-up. Until then, its heartbeats describe an
             older replica.
         load_deadline_s: Server time until which the member may be silent while it loads a snapshot.
+        has_started: Whether the stream has been sent a catch-up.
+        deferred_chunks: Aggregates of the open round that the member is sent only just before the commit.
     """
 
     state: ReplicationState = ReplicationState.PAUSED
@@ -158,6 +172,8 @@ class ReplicationProgress:
     resync_sent: bool = False
     snapshot_acked: bool = False
     load_deadline_s: float = -math.inf
+    has_started: bool = False
+    deferred_chunks: Sequence[AggregateChunk] = ()
 
     def on_round_queued(self, round_: int, num_bytes: int) -> None:
         """Record that the aggregate and the commit of a round were added to the worker's send queue."""
@@ -169,6 +185,13 @@ class ReplicationProgress:
         """Record that all messages that were queued for the worker have been sent."""
         self.backlog_rounds = self.backlog_bytes = 0
         self.resync_sent = False
+
+    def defer_chunks(self, chunks: Sequence[AggregateChunk]) -> None:
+        self.deferred_chunks = chunks
+
+    def pop_deferred_chunks(self) -> Sequence[AggregateChunk]:
+        chunks, self.deferred_chunks = self.deferred_chunks, ()
+        return chunks
 
     def on_resync_sent(self) -> None:
         self.resync_sent = True
@@ -200,6 +223,8 @@ class MemberStats:
         speed: Step time and round-trip time, estimated from all its heartbeats.
         local_steps: Local steps of its last contribution.
         overlap_steps: Overlap steps reported with its last contribution.
+        num_cuts: Number of consecutive young streams that were cut before this one.
+        is_download_stalled: Whether an entire stream has ended without advancing the catch-up that is in progress.
     """
 
     joined_s: float = 0.0
@@ -216,6 +241,9 @@ class MemberStats:
     speed: WorkerSpeedEstimator = field(default_factory=WorkerSpeedEstimator)
     local_steps: int = 0
     overlap_steps: int = 0
+    num_cuts: int = 0
+    is_download_stalled: bool = False
+    _partial_snapshot: PartialSnapshot | None = None
     _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     @property
@@ -229,6 +257,17 @@ class MemberStats:
         self._latencies_s = previous._latencies_s
         self.latency_s = previous.latency_s
         self.recent_latency_s = previous.recent_latency_s
+
+    def continue_after_cut(self, previous: MemberStats) -> None:
+        """Take over all measurements of a stream that was cut, because streams may be too short to repeat them."""
+        self.num_cuts = previous.num_cuts + 1 if self.joined_s < previous.joined_s + MAX_CUT_INTERVAL_S else 1
+        self.last_contribution_s = previous.last_contribution_s
+        self.rounds_missed = previous.rounds_missed
+        self.report = previous.report
+        self.speed = previous.speed
+        before, after = previous._partial_snapshot, self._partial_snapshot
+        if before is not None and after is not None:
+            self.is_download_stalled = previous.is_download_stalled or after.filled <= before.filled
 
     def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None, now: float) -> None:
         """Store a worker's heartbeat. Its staleness is measured against `committed_round`, unless that is None."""
@@ -290,7 +329,7 @@ class Member:
 
     def __post_init__(self) -> None:
         self.stats.joined_s = self.last_seen_s
-        self.replication.partial_snapshot = self.hello.partial_snapshot
+        self.replication.partial_snapshot = self.stats._partial_snapshot = self.hello.partial_snapshot
 
     @property
     def name(self) -> str:
@@ -313,6 +352,11 @@ class Member:
     def is_streaming(self) -> bool:
         """Whether the member is sent the aggregates and commits of new rounds."""
         return self.replication.state is not ReplicationState.PAUSED
+
+    @property
+    def is_cut_often(self) -> bool:
+        """Whether the worker reconnects so often that the log omits it."""
+        return self.stats.num_cuts > MAX_LOGGED_CUTS
 
     def deadline_s(self, limits: ServerLimits, size_ratio: float = 1.0) -> float:
         """Return how many seconds a round waits for this member once the workers are due to send their updates.
@@ -401,6 +445,8 @@ class Member:
         progress = self.replication
         progress.transfer = transfer
         progress.sent_round = round_
+        progress.has_started = True
+        progress.deferred_chunks = ()
         progress.partial_snapshot = None
         progress.snapshot_acked = False
         progress.backlog_rounds = progress.backlog_bytes = 0
@@ -413,6 +459,8 @@ class Member:
     def acknowledge_snapshot(self, round_: int) -> None:
         """Record that the worker has loaded the model values that it lacked, and is now at `round_`."""
         self.stats.merged_round = round_
+        self.stats.is_download_stalled = False
+        self.stats._partial_snapshot = None
         self.replication.snapshot_acked = True
 
     def become_ready(self) -> None:
@@ -445,6 +493,7 @@ class Member:
         self.become_suspended()
         self._set_replication(ReplicationState.PAUSED)
         self.replication.transfer = None
+        self.replication.deferred_chunks = ()
 
     def _set_state(self, state: MemberState) -> None:
         assert state is self.state or state in MEMBER_TRANSITIONS[self.state], f"from {self.state} to {state}"

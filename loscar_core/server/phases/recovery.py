@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
-from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, RoundMismatchError
+from loscar_core.errors import ConfigError, LoscarError, MalformedMessageError, RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
@@ -20,7 +20,6 @@ from loscar_core.protocol.messages import (
     SnapshotChunk,
     SnapshotHeader,
     SnapshotKind,
-    SnapshotRequest,
     WorkerMessage,
 )
 from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
@@ -76,6 +75,7 @@ class Recovery(PhaseHandler):
         self._reported_no_majority = False
         self._reported_missing_donor = False
         self._transfer: IncomingWorkerSnapshot | None = None
+        self._interrupted: IncomingWorkerSnapshot | None = None  # The last upload, if its stream has ended.
         self._donor_failed = False
 
     def on_enter(self) -> None:
@@ -105,6 +105,7 @@ class Recovery(PhaseHandler):
         if self._reports.pop(member.peer, None) is not None and not self._holders():
             self._since_s = self.now  # Give the last holder of a replica time to reconnect.
         if self._transfer is not None and self._transfer.peer == member.peer:
+            self._interrupted = self._transfer if self._transfer.filled and not permanently else None
             self._transfer = None
             self._donor_failed = True
             self.server.enter_phase(ServerPhase.RECOVERING if self.is_recovering else ServerPhase.WAITING)
@@ -130,12 +131,35 @@ class Recovery(PhaseHandler):
 
     def advance(self) -> Training | None:
         match self.server.phase:
+            case ServerPhase.WAITING | ServerPhase.RECOVERING if self.now < self._donor_return_deadline_s:
+                return self._resume_upload()
             case ServerPhase.WAITING:
                 self._request_initial_model()
             case ServerPhase.RECOVERING:
                 return self._recover()
             case ServerPhase.TRANSFERRING:
                 return self._finish_transfer()
+        return None
+
+    @property
+    def _donor_return_deadline_s(self) -> float:
+        """Server time until which only the donor of an interrupted upload is asked.
+
+        Otherwise two workers with different models, whose streams are both cut, would take turns and never finish.
+        """
+        return -math.inf if self._interrupted is None else self._interrupted.advanced_s + self.limits.worker_timeout_s
+
+    def _resume_upload(self) -> Training | None:
+        """Continue the interrupted upload if its donor is back, or choose again if the donor has another model now."""
+        upload = self._interrupted
+        assert upload is not None
+        donor = next((member for member in self.members.workers() if member.incarnation == upload.incarnation), None)
+        if donor is None:
+            return None
+        if not upload.is_held_by(donor.hello):
+            self._interrupted = None
+            return self.advance()
+        self._request_snapshot(donor, upload.kind)
         return None
 
     def _request_initial_model(self) -> None:
@@ -203,7 +227,7 @@ class Recovery(PhaseHandler):
         if choice is not None and (saved is None or not saved.replica.descends_from(choice.position, choice.digest)):
             majority = "" if choice.has_majority else ", which is not a majority"
             self.server.log(f"recovering {choice.position}, confirmed by {choice.confirmations} workers{majority}")
-            self._request_snapshot(self.members.by_peer[choice.peer], SnapshotKind.ANCHOR, choice.checksum)
+            self._request_snapshot(self.members.by_peer[choice.peer], SnapshotKind.ANCHOR)
             return None
         # If no worker reports a replica, use the checkpoint once all workers have joined.
         all_joined = not self._holders() and (num_workers >= min_workers if min_workers is not None else joins_ended)
@@ -232,6 +256,7 @@ class Recovery(PhaseHandler):
         """Return to waiting for a new run, because no worker with a copy of the global model has reconnected."""
         self.is_recovering = False
         self._reports.clear()
+        self._interrupted = None
         self.server.enter_phase(ServerPhase.WAITING)
         self.server.redirect_workers("no connected worker holds a replica of the run")
 
@@ -255,14 +280,16 @@ class Recovery(PhaseHandler):
             self.limits, self.now, confirmed=is_confirmed, considered=self._considered, abandoned=self._abandoned
         )
 
-    def _request_snapshot(self, donor: Member, kind: SnapshotKind, checksum: int | None = None) -> None:
-        layout = self.server.layout
-        assert layout is not None
-        self.server.enter_phase(ServerPhase.TRANSFERRING)
-        self._transfer = IncomingWorkerSnapshot(
-            donor.peer, layout.num_parameters, layout.buffer_size, self.limits.sizes, kind, self.now, checksum
-        )
-        self.server.send(donor, SnapshotRequest(kind))
+    def _request_snapshot(self, donor: Member, kind: SnapshotKind) -> None:
+        """Ask `donor` for its model, or for the rest of it if the interrupted upload was of the same model."""
+        transfer = self._interrupted
+        self._interrupted = None
+        if transfer is None or not transfer.is_held_by(donor.hello):
+            transfer = IncomingWorkerSnapshot(donor.hello, self.limits.sizes, kind)
+        if self.server.phase is not ServerPhase.TRANSFERRING:
+            self.server.enter_phase(ServerPhase.TRANSFERRING)
+        self._transfer = transfer
+        self.server.send(donor, transfer.request_from(donor.peer, donor.incarnation, self.now))
 
     def on_message(self, member: Member, message: WorkerMessage) -> bool:
         transfer = self._transfer
@@ -270,15 +297,26 @@ class Recovery(PhaseHandler):
             raise RoundMismatchError(f"contribution to round {message.round} before the run has begun")
         if transfer is None or transfer.peer != member.peer:
             return False  # The message belongs to an abandoned run or transfer.
+        try:
+            self._add_to_transfer(transfer, member, message)
+        except LoscarError:
+            transfer.discard_values()  # The donor is at fault, so the server does not wait for its return.
+            raise
+        if transfer.mixes_models:
+            self.server.log(f"the resumed upload has the wrong checksum; worker {member.name} sends its model again")
+            self._request_snapshot(member, transfer.kind)
+            return False
+        return transfer.is_complete
+
+    def _add_to_transfer(self, transfer: IncomingWorkerSnapshot, member: Member, message: WorkerMessage) -> None:
         match message:
             case SnapshotHeader():
                 if not self.is_recovering or transfer.header is not None:
                     raise MalformedMessageError("received a snapshot that this server has not requested")
                 transfer.header = self._validated_header(member, message)  # Validate before the values arrive.
             case SnapshotChunk():
-                if transfer.add(message) and transfer.header is not None:
+                if transfer.add(message, self.now) and transfer.header is not None:
                     transfer.header = self._validated_header(member, transfer.header)
-        return transfer.is_complete
 
     def _validated_header(self, member: Member, header: SnapshotHeader) -> SnapshotHeader:
         """Validate the header of the global model that a worker sends, and return it with the majority's metadata.
@@ -341,11 +379,13 @@ class Recovery(PhaseHandler):
         """Disconnect the worker that was asked for the model if it is overdue, so that another one is asked."""
         if self._transfer is not None and self.now >= self._transfer.deadline(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]
+            self._transfer.mark_overdue()
             self.server.dismiss(donor, LeaveReason.LEASE_EXPIRED, "the worker did not send the requested model in time")
 
     def deadlines(self) -> Iterator[float | None]:
         if self._transfer is not None:
             yield self._transfer.deadline(self.limits.worker_timeout_s)
+        yield from self.server.future_deadlines(self._donor_return_deadline_s)
         if self.is_recovering:
             yield from self.server.future_deadlines(
                 self.members.join_wait_start_s + self.limits.start_delay_s, self._majority_deadline_s
@@ -362,7 +402,7 @@ class Recovery(PhaseHandler):
             return
         self.server.enter_phase(ServerPhase.FINISHED)
         self.is_recovering = False
-        self._transfer = None
+        self._transfer = self._interrupted = None
         self.server.emit(fx.RunFinished(reason))
         for member in list(self.members.by_peer.values()):
             self.server.dismiss(member, LeaveReason.FINISHED, reason)

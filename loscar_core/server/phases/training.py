@@ -155,7 +155,27 @@ class Training(PhaseHandler):
             elif self._lost_progress.missed_final_round(member):
                 self._report_lost_progress({member.name: "it returned after the end"})
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
+        self.aggregator.on_member_joined(member)
+        if member.stats.is_download_stalled and member.straggler_aggregator is None:
+            self._freeze_model_for(member)
         self.server.emit(*self._catch_up.on_join(member, hello, self.now))
+
+    def _freeze_model_for(self, member: Member) -> None:
+        """Give a worker a model to download that does not change, because the rounds outdate what each stream brings.
+
+        A straggler has a replica of its own. If the worker cannot become one, the open round waits for its download.
+        """
+        accumulator, barrier = self.aggregator.open_round, self.aggregator.barrier
+        if accumulator is None or barrier is None:
+            return
+        position, partial = self.aggregator.replica.position, member.hello.partial_snapshot
+        has_changed = position.round > 0 and partial is not None and partial.position != position
+        if has_changed and accumulator.plan.kind.is_regular and not accumulator.has_values_from(member.slot):
+            self._demote(member)
+        if member.straggler_aggregator is not None:
+            barrier.release(member)
+        elif straggler_unsupported_reason(self.aggregator):
+            barrier.hold_for(member)
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
         self.aggregator.on_member_left(member, self.now, permanently=permanently)
@@ -341,9 +361,12 @@ class Training(PhaseHandler):
         server, member = self.server, straggler.member
         accumulator = straggler.open_round
         previous_digest = straggler.replica.digest
-        for message in straggler.aggregate_received_buckets(
+        messages = straggler.aggregate_received_buckets(
             server.terms.current, self.elapsed_s(self.now), self.now, member.replication.chunk_bytes
-        ):
+        )
+        if accumulator.is_complete:
+            messages = [*member.replication.pop_deferred_chunks(), *messages]
+        for message in messages:
             server.send(member, message)
         if straggler.open_round is not accumulator:
             position = self.aggregator.replica.position
@@ -427,7 +450,7 @@ class Training(PhaseHandler):
                     self._reduce(accumulator, buckets)
                 case RestartRound(returned):
                     self._restart(accumulator.plan, returned)
-                case WaitForWorkers(deadlines):
+                case WaitForWorkers(deadlines, is_routine=False):
                     self._log_final_round_wait(deadlines)
                 case WaitForStragglers():
                     self.quorum.mark_quorum_reached()
@@ -611,6 +634,6 @@ class Training(PhaseHandler):
         else:
             yield barrier.next_deadline(self.now)
         yield self._promotion_time(barrier)
+        yield from barrier.pending_workers.values()
         if self.server.stop_reason is not None:
-            yield from barrier.pending_workers.values()
             yield barrier.no_workers_deadline(self.now)

@@ -108,7 +108,6 @@ class RecoverySource:
         peer: ID of the stream of the worker that holds the replica.
         position: The replica's term and round.
         digest: The replica's digest.
-        checksum: Checksum of its values.
         confirmations: Number of connected workers that have passed the state that the replica continues.
         has_majority: Whether these workers are a majority of the members of that state's round.
     """
@@ -116,7 +115,6 @@ class RecoverySource:
     peer: int
     position: Position
     digest: int
-    checksum: int
     confirmations: int
     has_majority: bool
 
@@ -169,7 +167,7 @@ def choose_recovery_source(reports: list[ReplicaReport], *, timed_out: bool) -> 
     if best is None:
         return None
     return RecoverySource(
-        best.peer, best.position, best.digest, best.checksum, confirmations[base], confirmations[base] >= needed[base]
+        best.peer, best.position, best.digest, confirmations[base], confirmations[base] >= needed[base]
     )
 
 

@@ -18,6 +18,7 @@ from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
     Hello,
+    OpenRound,
     PartialSnapshot,
     ServerMessage,
     SnapshotChunk,
@@ -25,7 +26,7 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, missed_coordinates
 from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.protocol.transfer_sizes import MIN_MESSAGES_PER_STREAM, TransferSizes
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer
@@ -117,46 +118,55 @@ def resume_transfer(
     seed: int,
     sizes: TransferSizes,
     catch_up: CatchUp,
-    transfer: SnapshotTransfer,
+    transfer: SnapshotTransfer | None,
     partial_snapshot: PartialSnapshot,
-) -> tuple[CatchUp, SnapshotTransfer, SnapshotTransfer | None]:
-    """Shorten a transfer of the whole model by the prefix that the worker has, if few values have changed since.
+) -> tuple[CatchUp, SnapshotTransfer | None, SnapshotTransfer | None]:
+    """Shorten a catch-up by the prefix that the worker has, if few of its values have changed since.
 
     Args:
         state: The server's global model.
         seed: The run's seed.
         sizes: The protocol's message sizes.
         catch_up: The message that announces the transfer.
-        transfer: The transfer of the whole model.
+        transfer: The transfer of the values; None for a replay, or if the worker lacks no values.
         partial_snapshot: The prefix that the worker holds from an interrupted transfer.
 
     Returns:
         The updated announcement, the remaining transfer, and a transfer of the changed values in the prefix (or
             None), which must be sent first and at once.
     """
-    num_parameters = state.vector.size
-    if (
-        not 0 < partial_snapshot.filled <= num_parameters
-        or state.digest_at_position(partial_snapshot.position) != partial_snapshot.digest
-    ):
-        return catch_up, transfer, None
+    unchanged = catch_up, transfer, None
+    filled, num_parameters = partial_snapshot.filled, state.vector.size
+    is_sparse = not (catch_up.full or catch_up.replay)
+    is_same_kind = (partial_snapshot.sparse, partial_snapshot.replay) == (is_sparse, catch_up.replay)
+    if not (filled and is_same_kind) or state.digest_at_position(partial_snapshot.position) != partial_snapshot.digest:
+        return unchanged
+    if catch_up.replay:
+        return (replace(catch_up, resume_offset=filled), None, None) if filled < len(catch_up.plans) else unchanged
     newer = state.history.plans_since(partial_snapshot.position.round, state.position.round)
+    if transfer is None or newer is None or (newer and is_sparse):
+        return unchanged
+    offset = min(filled, num_parameters) if newer else filled  # The newer rounds may have changed the buffers.
     indices = missed_coordinates(seed, num_parameters, newer, sizes)
-    if newer is None or indices is None:
-        return catch_up, transfer, None
-    patch = indices[indices < partial_snapshot.filled]
-    resumed = replace(catch_up, plans=newer, resume_offset=partial_snapshot.filled)
-    rest = replace(transfer, offset=partial_snapshot.filled)
-    return resumed, rest, SnapshotTransfer(patch, patch.size, transfer.chunk_size) if patch.size else None
+    if indices is None or offset >= transfer.total:
+        return unchanged
+    patch = indices[indices < offset]
+    resumed = replace(catch_up, plans=catch_up.plans if is_sparse else newer, resume_offset=offset)
+    patch_transfer = replace(transfer, indices=patch, total=patch.size) if patch.size else None
+    return resumed, replace(transfer, offset=offset), patch_transfer
 
 
 def next_snapshot_chunk(state: GlobalModelReplica, transfer: SnapshotTransfer) -> SnapshotChunk:
     """Return the next chunk of a model transfer, with the global model's current values, and advance the transfer."""
-    stop = min(transfer.offset + transfer.chunk_size * min(MAX_CHUNK_GROWTH_FACTOR, transfer.growth), transfer.total)
+    size = transfer.chunk_size * min(MAX_CHUNK_GROWTH_FACTOR, transfer.growth)
+    if transfer.first_chunk_size:
+        size = min(size, max(transfer.first_chunk_size, transfer.num_sent // MIN_MESSAGES_PER_STREAM))
+    stop = min(transfer.offset + size, transfer.total)
     values = state.snapshot_values(transfer.indices, transfer.offset, stop)
     chunk = SnapshotChunk(
         SnapshotKind.CATCH_UP, transfer.offset, transfer.total, values.astype("<f4", copy=False).tobytes()
     )
+    transfer.num_sent += values.size
     transfer.offset = stop
     return chunk
 
@@ -260,6 +270,8 @@ class CatchUpSender:
         aggregator = self._aggregator.aggregator_for(member)
         state, seed, sizes = aggregator.replica, self._config.seed, self._sizes
         patch = None
+        # After the first catch-up of a stream, the offsets could be outdated by chunks that are in flight.
+        resumes_upload = member.hello.was_cut and not member.replication.has_started
         # A straggler has rounds of its own, which are not logged.
         first_logged_round = self._log.first_round if member.straggler_aggregator is None else None
         announcement, transfer = plan_catch_up(
@@ -272,14 +284,16 @@ class CatchUpSender:
                 NUM_RECENT_ROUNDS + (rounds_since_loss if rounds_since_loss < HISTORY_ROUNDS else 0)
             )
             announcement = replace(announcement, residual_lost_round=lost_round, recent_rounds=recent_rounds)
-        if announcement.full and transfer is not None and member.replication.partial_snapshot is not None:
+        if transfer is not None and member.hello.was_cut:
+            transfer.first_chunk_size = sizes.min_snapshot_chunk_size
+        if member.replication.partial_snapshot is not None:
             announcement, transfer, patch = resume_transfer(
                 state, seed, sizes, announcement, transfer, member.replication.partial_snapshot
             )
         member.start_streaming(state.position.round, transfer)
         messages: list[ServerMessage] = [announcement]
         if announcement.replay:
-            messages += self._log.chunks_after(announcement.base_round)
+            messages += self._log.chunks_after(announcement.base_round + announcement.resume_offset)
             member.replication.extend_lease_until(now + self._limits.round_timeout_s)
         while patch is not None and patch.offset < patch.total:
             messages.append(next_snapshot_chunk(state, patch))
@@ -287,11 +301,16 @@ class CatchUpSender:
             # Queue a sparse catch-up at once, because no commit may interrupt it.
             messages += self._next_snapshot_messages(member, now)
         opened = aggregator.messages_announcing_open_round(self._clock.elapsed_s(now))
-        messages += (
-            message
-            for message in opened
-            if not (self._withholds_aggregates(member) and isinstance(message, AggregateChunk))
-        )
+        if resumes_upload and opened and isinstance(opened[0], OpenRound):
+            opened[0] = replace(opened[0], resend_from=self._aggregator.resend_offsets(member))
+        messages += opened[:1]
+        aggregates = [message for message in opened if isinstance(message, AggregateChunk)]
+        if not self._withholds_aggregates(member):
+            # After a cut, the same aggregates might use up every stream before the worker has sent anything.
+            if member.hello.was_cut:
+                member.replication.defer_chunks(aggregates)
+            else:
+                messages += aggregates
         messages += self._next_snapshot_messages(member, now)
         return [SendToPeers((member.peer,), message) for message in messages]
 
@@ -328,7 +347,16 @@ class CatchUpSender:
         return [SendToPeers(peers, chunk) for chunk in chunks]
 
     def send_deferred_aggregates(self, accumulator: RoundAccumulator) -> list[ServerEffect]:
-        """Send workers that are downloading the whole model the round's averages for the values they already have."""
+        """Send the averages of a complete round that were held back from workers after a cut or during a download.
+
+        A worker that is downloading the whole model gets only those for the values that it already has.
+        """
+        sends = [
+            SendToPeers((member.peer,), chunk)
+            for member in self._members.by_peer.values()
+            if member.replication.deferred_chunks and member.straggler_aggregator is None
+            for chunk in member.replication.pop_deferred_chunks()
+        ]
         transfers = (
             (member.peer, member.replication.transfer)
             for member in self._members.by_peer.values()
@@ -338,8 +366,7 @@ class CatchUpSender:
             peer: selection_offsets_within(accumulator.indexer, 0, transfer.offset).stop for peer, transfer in transfers
         }
         if not num_received:
-            return []
-        sends = []
+            return list(sends)
         for chunk in accumulator.aggregated_chunks():
             bucket = accumulator.buckets[chunk.bucket]
             sends.append(

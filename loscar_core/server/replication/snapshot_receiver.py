@@ -10,84 +10,123 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import require_finite
 from loscar_core.errors import MalformedMessageError, RejectedError
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, as_bytes
-from loscar_core.protocol.messages import SnapshotChunk, SnapshotHeader, SnapshotKind
+from loscar_core.protocol.messages import Hello, SnapshotChunk, SnapshotHeader, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.units import ceil_div
 
 
 class IncomingWorkerSnapshot:
     """A snapshot (all model values) that a worker is sending: a new run's initial model, or a recovered global model.
 
+    The values outlive the stream of the donor, the worker that sends them. Any worker that reports the same model can
+    continue the upload, and the checksum of all values then verifies that the pieces belong together.
+
     Args:
-        peer: ID of the stream of the donor, the worker that sends the snapshot.
-        num_parameters: Number of parameter values.
-        buffer_size: Number of buffer values, which follow the parameters.
+        hello: The hello of the first donor.
         sizes: The protocol's message sizes.
         kind: The requested kind of snapshot.
-        now: Server time of the request.
-        checksum: The expected CRC-32 of all values, or None to skip this check.
+
+    Attributes:
+        peer: ID of the stream on which the values were last requested.
+        incarnation: ID of that stream's worker process.
+        filled: Number of values that have arrived.
+        advanced_s: Server time at which the upload last advanced by a chunk of the default size.
     """
 
-    def __init__(
-        self,
-        peer: int,
-        num_parameters: int,
-        buffer_size: int,
-        sizes: TransferSizes,
-        kind: SnapshotKind,
-        now: float,
-        checksum: int | None = None,
-    ) -> None:
-        self.peer = peer
-        self._requested_s = now
-        self._chunk_size = sizes.snapshot_chunk_size
+    def __init__(self, hello: Hello, sizes: TransferSizes, kind: SnapshotKind) -> None:
         self.kind = kind
         self.header: SnapshotHeader | None = None
-        self._num_parameters = num_parameters
-        self._size = num_parameters + buffer_size
+        self.peer = -1
+        self.incarnation = hello.incarnation
+        self.filled = 0
+        self.advanced_s = -math.inf
+        self._hello = hello
+        self._chunk_size = sizes.snapshot_chunk_size
+        self._num_parameters = hello.layout.num_parameters
+        self._size = self._num_parameters + hello.layout.buffer_size
         self._values: Floats | None = None
-        self._filled = 0
-        self._expected_checksum = checksum
         self._checksum = 0
+        self._requested_s = 0.0
+        self._requested_offset = 0
 
-    def add(self, chunk: SnapshotChunk) -> bool:
+    def is_held_by(self, hello: Hello) -> bool:
+        """Return whether the worker that sent `hello` reports the model of which this snapshot has a prefix."""
+        first = self._hello
+        sizes = hello.layout.num_parameters, hello.layout.buffer_size
+        if sizes != (first.layout.num_parameters, first.layout.buffer_size):
+            return False
+        if self.kind is SnapshotKind.ANCHOR and (hello.position, hello.digest) != (first.position, first.digest):
+            return False
+        return hello.vector_checksum == first.vector_checksum
+
+    def request_from(self, peer: int, incarnation: bytes, now: float) -> SnapshotRequest:
+        """Make the worker on the stream `peer` the donor, and return the request for the missing values."""
+        self.peer = peer
+        self.incarnation = incarnation
+        self.header = None
+        self._requested_s = now
+        self._requested_offset = self.filled
+        return SnapshotRequest(self.kind, self.filled)
+
+    def mark_overdue(self) -> None:
+        """Record that the donor was too slow, so that the server does not wait for its return."""
+        self.advanced_s = -math.inf
+
+    def discard_values(self) -> None:
+        """Forget the values that have arrived."""
+        self.filled = self._requested_offset = self._checksum = 0
+
+    def add(self, chunk: SnapshotChunk, now: float) -> bool:
         """Store the next chunk of the snapshot (the model that a worker sends), and return whether it is complete.
 
         Raises:
-            MalformedMessageError: If the chunk is unexpected, or the complete snapshot has the wrong checksum.
+            MalformedMessageError: If the chunk is unexpected, or an anchor from one stream has the wrong checksum.
             NonFiniteError: If a parameter is NaN or infinite.
             RejectedError: If the server cannot allocate the snapshot.
         """
         if chunk.kind is not self.kind or (self.kind is SnapshotKind.ANCHOR and self.header is None):
             raise MalformedMessageError(f"unexpected {chunk.kind.name} chunk; the server requested {self.kind.name}")
-        if chunk.total != self._size or chunk.offset != self._filled:
+        if chunk.total != self._size or chunk.offset != self.filled:
             raise MalformedMessageError(
-                f"snapshot chunk at offset {chunk.offset} of {chunk.total}; expected {self._filled} of {self._size}"
+                f"snapshot chunk at offset {chunk.offset} of {chunk.total}; expected {self.filled} of {self._size}"
             )
         values = chunk.decoded_values
-        if values.size > self._size - self._filled:
+        if values.size > self._size - self.filled:
             raise MalformedMessageError(
                 f"snapshot chunk of {values.size} values at {chunk.offset} exceeds {self._size}"
             )
-        require_finite(values[: max(0, self._num_parameters - self._filled)], "the model")
+        require_finite(values[: max(0, self._num_parameters - self.filled)], "the model")
         if self._values is None:
             try:
                 self._values = np.empty(self._size, np.float32)
             except MemoryError:
                 raise RejectedError(f"a model of {self._size} coordinates does not fit into this server") from None
-        self._values[self._filled : self._filled + values.size] = values
-        self._filled += values.size
+        self._values[self.filled : self.filled + values.size] = values
+        if ceil_div(self.filled + values.size, self._chunk_size) > ceil_div(self.filled, self._chunk_size):
+            self.advanced_s = now
+        self.filled += values.size
         self._checksum = crc32(as_bytes(values), self._checksum)
-        if self.is_complete and self._expected_checksum is not None and self._checksum != self._expected_checksum:
+        if self.kind is SnapshotKind.ANCHOR and not self._requested_offset and self._has_wrong_checksum:
             raise MalformedMessageError("the snapshot does not match the checksum that the worker reported")
         return self.is_complete
 
     @property
+    def _has_wrong_checksum(self) -> bool:
+        return self.is_complete and self._checksum != self._hello.vector_checksum
+
+    @property
+    def mixes_models(self) -> bool:
+        """Whether the upload was resumed, and its pieces do not add up to the model that the donors reported."""
+        return self._requested_offset > 0 and self._has_wrong_checksum
+
+    @property
     def is_complete(self) -> bool:
-        return self._filled == self._size
+        return self.filled == self._size
 
     def deadline(self, timeout_s: float) -> float:
         """Return the server time at which the worker sending the model is too slow, allowing `timeout_s` per chunk."""
-        return math.inf if self.is_complete else self._requested_s + timeout_s * (1 + self._filled // self._chunk_size)
+        num_chunks = (self.filled - self._requested_offset) // self._chunk_size
+        return math.inf if self.is_complete else self._requested_s + timeout_s * (1 + num_chunks)
 
     def to_replica(self) -> GlobalModelReplica:
         """Return the completely received model as the server's copy of the global model."""

@@ -2,7 +2,8 @@
 
 A round's values are split into buckets. A bucket closes (is averaged) when every active participant has either sent
 it or passed its deadline, and a quorum has sent it. The final round of a run also waits for stragglers and for
-disconnected workers that may return, since no later round could include their training.
+disconnected workers that may return, since no later round could include their training. Any round waits briefly for a
+participant whose streams are cut again and again, or it would never include the end of that worker's contributions.
 
 `RoundBarrier.decide` changes nothing. The caller passes its result to `RoundBarrier.record_decision` and then
 carries it out.
@@ -48,9 +49,13 @@ class RestartRound:
 
 @dataclass(frozen=True, slots=True)
 class WaitForWorkers:
-    """The decision to delay the run's last round for absent workers, each until its time in `deadlines` (by ID)."""
+    """The decision to delay the round for absent workers, each until its time in `deadlines` (by ID).
+
+    `is_routine` is set if their streams were cut. Otherwise the round is a final one.
+    """
 
     deadlines: Mapping[bytes, float]
+    is_routine: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +123,7 @@ class RoundBarrier:
         self._is_idle = is_idle
         self.pending_workers: Mapping[bytes, float] = {}  # Deadlines of the last decision, if it was `WaitForWorkers`.
         self.no_workers_since_s: float | None = None  # Start of the current series of `NoWorkers` decisions.
+        self._held_until_s: dict[bytes, float] = {}  # By the ID of a worker whose stream was cut.
         # These caches avoid a scan of thousands of members for every message.
         self._awaited: list[Member] = []
         self._blocked_until_s = -math.inf
@@ -154,6 +160,8 @@ class RoundBarrier:
             stopping: Whether the run is ending.
             stragglers_pending: Whether a connected straggler has not sent its last update yet.
         """
+        if held := {worker_id: until_s for worker_id, until_s in self._held_until_s.items() if now < until_s}:
+            return WaitForWorkers(held, is_routine=True)
         active = self.active_participants()
         if not active:
             if not self._members.available():
@@ -231,6 +239,14 @@ class RoundBarrier:
             if is_missing and self._is_participant(member) and now < self._deadline_of(member):
                 return
             self._awaited.pop()
+
+    def hold_for(self, member: Member, until_s: float = math.inf) -> None:
+        """Close no bucket until `release` is called for this worker, `until_s` passes, or the round times out."""
+        self._held_until_s[member.worker_id] = min(until_s, self.timing.pause_end_s + self._limits.round_timeout_s)
+
+    def release(self, member: Member) -> None:
+        """Undo `hold_for`."""
+        self._held_until_s.pop(member.worker_id, None)
 
     def on_member_returned(self) -> None:
         """Discard the cached timeouts, because a participant has become active again."""

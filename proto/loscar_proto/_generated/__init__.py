@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "a9d296de762da423d3b61938f7bcffbc8a51d5f15b31f2a67d1e6fc1c00a437e"
+SHA256 = "d4205711a70b1ca89d503576a912b501e1cf0956e3d8124fec146a595f2d6af3"

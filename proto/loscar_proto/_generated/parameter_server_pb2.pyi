@@ -246,7 +246,7 @@ class RunConfig(_message.Message):
     def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., eval_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position", "uses_receipts", "is_bandwidth_limited")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position", "uses_receipts", "is_bandwidth_limited", "was_cut")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -273,6 +273,7 @@ class Hello(_message.Message):
     PROBED_POSITION_FIELD_NUMBER: _ClassVar[int]
     USES_RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
+    WAS_CUT_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -299,17 +300,22 @@ class Hello(_message.Message):
     probed_position: Position
     uses_receipts: bool
     is_bandwidth_limited: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., probed_position: _Optional[_Union[Position, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ...) -> None: ...
+    was_cut: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., probed_position: _Optional[_Union[Position, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ..., was_cut: bool = ...) -> None: ...
 
 class PartialSnapshot(_message.Message):
-    __slots__ = ("position", "digest", "filled")
+    __slots__ = ("position", "digest", "filled", "sparse", "replay")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     FILLED_FIELD_NUMBER: _ClassVar[int]
+    SPARSE_FIELD_NUMBER: _ClassVar[int]
+    REPLAY_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
     filled: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ...) -> None: ...
+    sparse: bool
+    replay: bool
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ..., sparse: bool = ..., replay: bool = ...) -> None: ...
 
 class Contribution(_message.Message):
     __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps")
@@ -526,10 +532,12 @@ class Welcome(_message.Message):
     def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., roster: _Optional[_Iterable[bytes]] = ..., elapsed_s: _Optional[float] = ..., pending_workers: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ..., stop_denied: bool = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
-    __slots__ = ("kind",)
+    __slots__ = ("kind", "offset")
     KIND_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
     kind: SnapshotKind
-    def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ...) -> None: ...
+    offset: int
+    def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
     __slots__ = ("position", "digest", "term_history", "base_round", "plans", "full", "inclusion", "recent_rounds", "members", "resume_offset", "buffers", "residual_lost_round", "replay")
@@ -562,14 +570,16 @@ class CatchUp(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., full: bool = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., resume_offset: _Optional[int] = ..., buffers: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., replay: bool = ...) -> None: ...
 
 class OpenRound(_message.Message):
-    __slots__ = ("plan", "elapsed_s", "pause_ms")
+    __slots__ = ("plan", "elapsed_s", "pause_ms", "resend_from")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
+    RESEND_FROM_FIELD_NUMBER: _ClassVar[int]
     plan: Plan
     elapsed_s: float
     pause_ms: int
-    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ...) -> None: ...
+    resend_from: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ..., resend_from: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SlotAssignment(_message.Message):
     __slots__ = ("slot", "incarnation")
@@ -668,8 +678,12 @@ class StatusReply(_message.Message):
     def __init__(self, json: _Optional[str] = ..., running: _Optional[_Union[Position, _Mapping]] = ..., run_id: _Optional[bytes] = ...) -> None: ...
 
 class FetchModelRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("download_id", "offset")
+    DOWNLOAD_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    download_id: bytes
+    offset: int
+    def __init__(self, download_id: _Optional[bytes] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ModelChunk(_message.Message):
     __slots__ = ("layout", "position", "total", "offset", "values")

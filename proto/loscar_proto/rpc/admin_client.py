@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import logging
+import os
+import time
 from dataclasses import dataclass
+from typing import Any
 
 import grpc
 import numpy as np
 
-from loscar_core.errors import MalformedMessageError
+from loscar_core.errors import ConnectError, MalformedMessageError, ModelUnavailableError, RejectedError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.term_history import Position
@@ -17,9 +23,21 @@ from loscar_proto.convert.fields import layout_from_pb
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, connect
-from loscar_proto.rpc.errors import from_rpc_error
+from loscar_proto.rpc.errors import from_rpc_error, release_calls
+from loscar_proto.rpc.stream_cuts import CutHistory, StreamCut
+
+log = logging.getLogger("loscar")
 
 CALL_TIMEOUT_S = 10.0
+
+CHUNK_TIMEOUT_S = 20.0
+"""Time without a chunk after which a download that has begun continues on a new connection."""
+
+RESUME_TIMEOUT_S = 30.0
+"""Time without progress after which a download that has begun fails."""
+
+RESUME_INTERVAL_S = 1.0
+"""Time between two attempts to continue a download, unless the last one made progress."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +48,46 @@ class FetchedModel:
     position: Position
     vector: Floats
     buffers: Floats
+
+
+class _ModelDownload:
+    """The received prefix of the global model.
+
+    Attributes:
+        id: Random bytes under which the server keeps the model's copy.
+        model: The model that the values are written to, or None before the first chunk.
+        filled: Number of values that have arrived.
+        received_bytes: Payload bytes of all calls.
+    """
+
+    def __init__(self) -> None:
+        self.id = os.urandom(16)
+        self.model: FetchedModel | None = None
+        self.filled = 0
+        self.received_bytes = 0
+        self._values = np.empty(0, np.float32)
+
+    def add(self, chunk: pb.ModelChunk) -> None:
+        """Store the next chunk. A chunk with a layout begins another model, because the server has lost the first."""
+        if self.model is None or chunk.HasField("layout"):
+            layout = layout_from_pb(chunk.layout)
+            if chunk.total != layout.num_parameters + layout.buffer_size:
+                raise MalformedMessageError(f"the model has {chunk.total} values, which does not match its layout")
+            if self._values.size != chunk.total:
+                self._values = np.empty(chunk.total, np.float32)
+            vector, buffers = np.split(self._values, [layout.num_parameters])
+            self.model = FetchedModel(layout, Position(chunk.position.term, chunk.position.round), vector, buffers)
+            self.filled = 0
+        values = np.frombuffer(chunk.values, "<f4")
+        if chunk.offset != self.filled or values.size > self._values.size - self.filled:
+            raise MalformedMessageError(f"got a model chunk at offset {chunk.offset}, expected {self.filled}")
+        self._values[self.filled : self.filled + values.size] = values
+        self.filled += values.size
+        self.received_bytes += values.nbytes
+
+    @property
+    def is_complete(self) -> bool:
+        return self.model is not None and self.filled == self._values.size
 
 
 class AdminClient:
@@ -74,35 +132,72 @@ class AdminClient:
             raise from_rpc_error(error, self._target) from None
 
     async def fetch_model(self) -> FetchedModel:
-        """Download the global model. Raises `MalformedMessageError` if the stream is incomplete."""
-        call = (await self._get_channel()).unary_stream(
+        """Download the global model of one round. If the stream is cut, continue it in another call.
+
+        Raises:
+            ConnectError: If the download cannot begin, or makes no progress for `RESUME_TIMEOUT_S`.
+            MalformedMessageError: If the server ends the call before the last value.
+        """
+        download = _ModelDownload()
+        cuts = CutHistory()
+        advice = None
+        advanced_s = time.monotonic()
+        while not download.is_complete:
+            started_s, old_filled, old_bytes = time.monotonic(), download.filled, download.received_bytes
+            try:
+                await self._continue_download(download)
+            except (ConnectError, ModelUnavailableError, RejectedError) as error:
+                release_calls(error)
+                if download.model is None:
+                    raise
+                await self.close()  # The connection may be dead.
+                now = time.monotonic()
+                received = download.received_bytes - old_bytes
+                stalled = not received and now - started_s >= CHUNK_TIMEOUT_S
+                if received or stalled:
+                    cuts.add(StreamCut(now - started_s, received_bytes=received, stalled=stalled))
+                if advice is None and (advice := cuts.diagnose()) is not None:
+                    log.warning("%s", advice)
+                if download.filled > old_filled:
+                    advanced_s = now
+                    continue
+                if now >= advanced_s + RESUME_TIMEOUT_S:
+                    failure = ConnectError(f"the download made no progress for {RESUME_TIMEOUT_S:g} s: {error}")
+                    raise failure.with_hint(advice or error.hint) from None
+                await asyncio.sleep(RESUME_INTERVAL_S)
+        with contextlib.suppress(grpc.RpcError, ConnectError):  # The server also releases its copy after a timeout.
+            call = await self._call_fetch_model(download, CALL_TIMEOUT_S)
+            await call.read()
+            call.cancel()
+        assert download.model is not None
+        return download.model
+
+    async def _call_fetch_model(self, download: _ModelDownload, timeout_s: float | None = None) -> Any:
+        method = (await self._get_channel()).unary_stream(
             FETCH_MODEL_METHOD, pb.FetchModelRequest.SerializeToString, pb.ModelChunk.FromString
         )
-        layout: Layout | None = None
-        position = Position()
-        values = np.empty(0, np.float32)
-        filled = 0
+        request = pb.FetchModelRequest(download_id=download.id, offset=download.filled)
+        return method(request, timeout=timeout_s, metadata=self._metadata)
+
+    async def _continue_download(self, download: _ModelDownload) -> None:
+        """Receive the rest of the model in one call, or raise the error that ends the call."""
+        call = await self._call_fetch_model(download)
         try:
-            async for chunk in call(pb.FetchModelRequest(), metadata=self._metadata):
-                if layout is None:
-                    layout = layout_from_pb(chunk.layout)
-                    position = Position(chunk.position.term, chunk.position.round)
-                    if chunk.total != layout.num_parameters + layout.buffer_size:
-                        raise MalformedMessageError(
-                            f"the model has {chunk.total} values, which does not match its layout"
-                        )
-                    values = np.empty(chunk.total, np.float32)
-                chunk_values = np.frombuffer(chunk.values, "<f4")
-                if chunk.offset != filled or chunk_values.size > values.size - filled:
-                    raise MalformedMessageError(f"got a model chunk at offset {chunk.offset}, expected {filled}")
-                values[filled : filled + chunk_values.size] = chunk_values
-                filled += chunk_values.size
+            while not download.is_complete:
+                # The first chunk may take long, because the server copies the model.
+                chunk = await asyncio.wait_for(call.read(), None if download.model is None else CHUNK_TIMEOUT_S)
+                if chunk is grpc.aio.EOF:
+                    raise MalformedMessageError(f"the model ended after {download.filled} values")
+                download.add(chunk)
         except grpc.RpcError as error:
             raise from_rpc_error(error, self._target) from None
-        if layout is None or filled != values.size:
-            raise MalformedMessageError(f"the model ended after {filled} of {values.size} values")
-        return FetchedModel(layout, position, values[: layout.num_parameters], values[layout.num_parameters :])
+        except asyncio.TimeoutError:
+            raise ConnectError(f"no message from the server for {CHUNK_TIMEOUT_S:g} s") from None
+        finally:
+            call.cancel()
 
     async def close(self) -> None:
-        if self._channel is not None:
-            await self._channel.close()
+        """Close the connection. A further call opens a new one."""
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()

@@ -142,7 +142,10 @@ def from_status(code: grpc.StatusCode, details: str | None, target: str | None =
     if proxy_error is not None:
         return proxy_error
     if details == "Stream removed (Deadline Exceeded)":
-        error = ConnectError("connected, but no reply in time: the server is stuck, or a proxy is waiting for it")
+        error = ConnectError(
+            "connected, but no reply in time: the server is stuck, a proxy is waiting for it, "
+            "or a tunnel's MTU is too high"
+        )
         return error.with_hint(_UPSTREAM_DOWN[1])
     error = ConnectError(_explain_connect_failure(details))
     may_require_tls = CONNECTION_CLOSED_MESSAGE in str(error) or NOT_GRPC_MESSAGE in str(error)

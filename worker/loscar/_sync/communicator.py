@@ -338,8 +338,8 @@ class Communicator:
                     model.round_to_float32()  # All workers must start from identical values.
                 model.load_buffers(effect.buffers)
                 return effect
-            case InitialModelRequested():
-                self._send(self._engine.initial_model_chunks(model.read_parameters()))
+            case InitialModelRequested(request):
+                self._send(self._engine.initial_model_chunks(request, model.read_parameters()))
                 return None
             case RunEnded():
                 return effect

@@ -1,7 +1,8 @@
 """Keeps a gRPC stream to one server open, passes its messages to the protocol engine, and sends the engine's messages.
 
 Everything here runs on the I/O thread. When a stream breaks, the connection opens a new channel to the next address,
-with exponential backoff and jitter. It raises the errors that a retry cannot fix.
+with exponential backoff and jitter. If the stream was cut after it had made progress, it tries the same address at
+once. It raises the errors that a retry cannot fix.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,6 +23,7 @@ from loscar._sync.allreduce import AllReduce
 from loscar._sync.data_assignments import DataCursorTable
 from loscar._sync.event_loop import register_server_address
 from loscar._sync.retry_policy import RetryPolicy
+from loscar._sync.stream_monitor import StreamMonitor
 from loscar_core.errors import (
     AuthenticationError,
     ConnectError,
@@ -53,6 +56,7 @@ from loscar_core.protocol.messages import (
     WorkerReport,
 )
 from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.transfer_sizes import MIN_MESSAGES_PER_STREAM
 from loscar_core.worker.anchor import CHECKSUM_BLOCK_SIZE
 from loscar_core.worker.effects import (
     AggregateUpdate,
@@ -69,11 +73,12 @@ from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.call_status import CallStatus
 from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
 from loscar_proto.rpc.errors import from_rpc_error, from_status, may_hide_status, release_calls
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.http_proxy import find_proxy
-from loscar_proto.rpc.outbox import LazyMessage, Outbox, RateMeter
+from loscar_proto.rpc.outbox import MIN_MESSAGE_BYTES, LazyMessage, Outbox
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -138,6 +143,8 @@ class Connection:
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
         self._outbox: Outbox | None = None
+        self._stream = StreamMonitor(engine)
+        self._snapshot_chunks: deque[SnapshotChunk] = deque()  # The rest of a model upload.
         self._leaving = asyncio.Event()
         self._all_reduce: AllReduce | None = None
         self._run_ended = False
@@ -151,7 +158,11 @@ class Connection:
     def queued_bytes(self) -> int:
         """Number of bytes that are queued for sending. Any thread may read it."""
         outbox = self._outbox
-        return 0 if outbox is None else outbox.queued_bytes
+        num_bytes = 0 if outbox is None else outbox.queued_bytes
+        with contextlib.suppress(IndexError):
+            chunk = self._snapshot_chunks[0]
+            num_bytes += 4 * (chunk.total - chunk.offset)
+        return num_bytes
 
     # --- Sending --------------------------------------------------------------------------------------------
 
@@ -198,22 +209,31 @@ class Connection:
     def _send(self, message: WorkerMessage) -> None:
         if isinstance(message, StopRun) and self.engine.welcome is not None and self.engine.welcome.stop_denied:
             self.send_heartbeat()  # The server accepts the request if the reported steps have reached --max-steps.
-        if self._outbox is not None:
+        if self._outbox is not None and isinstance(message, SnapshotChunk):
+            self._snapshot_chunks.append(message)
+            self._send_snapshot_chunk(self._outbox)
+        elif self._outbox is not None:
             round_number = message.round if isinstance(message, Contribution) else None
             payload: bytes | LazyMessage
-            if isinstance(message, SnapshotChunk):
-                payload = LazyMessage(
-                    len(message.values), partial(self._encode_snapshot_chunk, message, self._outbox.rate_meter)
-                )
-            elif isinstance(message, Contribution):
+            if isinstance(message, Contribution):
                 payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
             else:
                 payload = encode_worker_message(message)
             urgent = isinstance(message, Heartbeat) and self.connected  # Nothing may overtake the hello.
             self._outbox.put(payload, urgent=urgent, round_=round_number)
 
-    def _encode_snapshot_chunk(self, chunk: SnapshotChunk, rate: RateMeter) -> bytes:
-        return encode_worker_message(chunk.compressed() if rate.is_slow else chunk)
+    def _send_snapshot_chunk(self, outbox: Outbox) -> None:
+        """Queue the next piece of a model upload if the stream is idle, in the size that suits the stream now."""
+        if not self._snapshot_chunks or outbox.queued_bytes:
+            return
+        self._adapt_message_size(outbox)
+        chunk = self._snapshot_chunks.popleft()
+        count = max(1, self.engine.message_bytes // 4)
+        values = memoryview(chunk.values)
+        if len(values) > 4 * count:
+            self._snapshot_chunks.appendleft(replace(chunk, offset=chunk.offset + count, values=values[4 * count :]))
+            chunk = replace(chunk, values=values[: 4 * count])
+        outbox.put(encode_worker_message(chunk.compressed() if outbox.rate_meter.is_slow else chunk))
 
     # --- Streams --------------------------------------------------------------------------------------------
 
@@ -234,11 +254,12 @@ class Connection:
         retry.restart()
         attempt = 0
         cause: LoscarError | None = None
+        cut_target = None
         while not self._leaving.is_set():
             servers = self.servers  # Another thread may replace the attribute.
             target = servers[attempt % len(servers)]
             self.engine.set_addresses(has_other_servers=len(servers) > 1, is_fallback_address=target != servers[0])
-            attempt += 1
+            stream = self._stream = StreamMonitor(self.engine, was_cut=target == cut_target)
             earlier_connections = retry.num_connections
             earlier_cause = cause
             cause = ConnectError("the server ended the stream")
@@ -254,9 +275,11 @@ class Connection:
                     cause = earlier_cause  # The last attempt had too little time to get the same answer again.
             if self._leaving.is_set():
                 return
-            if retry.num_connections > earlier_connections:
-                retry.restart()
-            delay_s = retry.on_failure(cause, target, self.servers)
+            outcome = stream.outcome(cause)
+            cut_target = target if outcome.accepted and outcome.cut is not None else None
+            if cut_target is None or stream.fell_silent or not outcome.made_progress:
+                attempt += 1
+            delay_s = retry.on_failure(cause, target, self.servers, outcome, is_training=self.engine.initialized)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
 
@@ -275,12 +298,16 @@ class Connection:
             await register_server_address(*((proxy.host, proxy.port) if proxy else parse_address(address, "server")))
         channel, metadata = await self._connect(target)
         call = channel.stream_stream(TRAIN_METHOD)(metadata=metadata)
+        self._stream.on_opened()
         outbox = self._outbox = Outbox(limit=self._bandwidth)
         outbox.use_receipts(encode_worker_message)
         is_limited = self._bandwidth.bytes_per_s is not None
-        self._send(replace(self.engine.make_hello(), uses_receipts=True, is_bandwidth_limited=is_limited))
+        hello = self.engine.make_hello(was_cut=self._stream.was_cut)
+        self._adapt_message_size(outbox)
+        self._send(replace(hello, uses_receipts=True, is_bandwidth_limited=is_limited))
+        first_timeout_s = min(welcome_timeout_s, DEFAULT_LEASE_S)
         tasks = [
-            asyncio.create_task(self._read(call, target, min(welcome_timeout_s, DEFAULT_LEASE_S)), name="read"),
+            asyncio.create_task(self._read(call, CallStatus(call), target, first_timeout_s), name="read"),
             asyncio.create_task(self._write(call, outbox), name="write"),
             asyncio.create_task(self._send_heartbeats(), name="heartbeat"),
         ]
@@ -298,6 +325,8 @@ class Connection:
                 await _raise_refusal(channel, metadata)
             raise
         finally:
+            self._stream.on_closed(outbox, is_channel_ready=channel.get_state() is grpc.ChannelConnectivity.READY)
+            self._snapshot_chunks.clear()
             self._outbox = None
             self.connected = False
             self.engine.on_disconnect()
@@ -364,7 +393,7 @@ class Connection:
             if task.done():
                 task.result()
 
-    async def _read(self, call: Any, target: str, timeout_s: float) -> None:
+    async def _read(self, call: Any, status: CallStatus, target: str, timeout_s: float) -> None:
         while True:
             read = asyncio.ensure_future(call.read())
             try:
@@ -375,11 +404,12 @@ class Connection:
                 raise
             if not done:
                 read.cancel()
+                self._stream.on_silence()
                 raise ConnectError(f"no message from the server for {timeout_s:g} s")
             try:
                 data = read.result()
             except grpc.RpcError as error:
-                raise from_rpc_error(error, target) from None
+                raise from_rpc_error(await status.restore(call, error), target) from None
             except asyncio.CancelledError:
                 raise ConnectError("the call was cancelled") from None
             if data is grpc.aio.EOF:
@@ -409,6 +439,9 @@ class Connection:
             if isinstance(message, Welcome) and not self.connected:  # A recovery sends a second welcome.
                 self.connected = True
                 self._retry.on_connected()
+                self._stream.on_welcome()
+                if self._stream.was_cut:  # The streams may be shorter than the interval between heartbeats.
+                    self.send_heartbeat()
                 self._send_all_reduce_chunk()
             if self._apply_effects(effects):
                 return True
@@ -433,6 +466,7 @@ class Connection:
                     self._send(message)
                 case HeartbeatAcked(timestamp_ns, data, micro_batches):
                     self.rtt_s = (time.perf_counter_ns() - timestamp_ns) / 1e9
+                    self._stream.on_heartbeat_reply()
                     if micro_batches is not None:
                         self.data_cursors.on_micro_batches(micro_batches)
                     if self.data_cursors.on_reply(timestamp_ns, data):
@@ -476,6 +510,7 @@ class Connection:
 
     def _on_goodbye(self, goodbye: Goodbye) -> None:
         if goodbye.reason in RECONNECT_REASONS:
+            self._stream.on_goodbye(goodbye.reason)
             raise ConnectError(goodbye.detail or goodbye.reason.value)
         if goodbye.reason is LeaveReason.SUPERSEDED:
             raise SupersededError(goodbye.detail)
@@ -483,11 +518,16 @@ class Connection:
             raise InterruptedRunError(f"the run was ended before it began: {goodbye.detail}")
 
     def _adapt_message_size(self, outbox: Outbox) -> None:
-        self.engine.set_message_bytes(outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes))
+        """Choose a message size that suits the stream's rate, and that it is known to carry several times."""
+        default = self.engine.sizes.message_bytes
+        floor = MIN_MESSAGE_BYTES if self._stream.was_cut else default
+        proven = max(floor, outbox.window.acked_bytes // MIN_MESSAGES_PER_STREAM)
+        self.engine.set_message_bytes(min(proven, outbox.rate_meter.max_message_bytes(default)))
 
     async def _write(self, call: Any, outbox: Outbox) -> None:
         def on_drained() -> None:
             self._adapt_message_size(outbox)
+            self._send_snapshot_chunk(outbox)
             self._send_all_reduce_chunk()
 
         try:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from loscar_core.errors import ConnectError, LoscarError, RejectedError, ServerLostError
 from loscar_proto.rpc.address import is_private, parse_address
+from loscar_proto.rpc.stream_cuts import CutHistory, StreamCut
 
 log = logging.getLogger("loscar.worker")
 
@@ -18,74 +21,187 @@ _JITTER = random.Random()
 INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 10.0
 
+MAX_LOGGED_RECONNECTS = 3
+QUIET_LOG_INTERVAL_S = 600.0
+"""After this many cuts in a row, the log gets only one summary in each interval."""
+
+MAX_FRUITLESS_STREAMS = 3
+"""Number of streams without progress after which a worker that has not begun to train counts as never connected."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamOutcome:
+    """What a connection attempt achieved.
+
+    Attributes:
+        accepted: Whether a server accepted the worker.
+        made_progress: Whether a transfer or the run advanced, or the stream worked until its end with nothing to do.
+        idle_s: Seconds for which the stream worked with nothing to do. They do not count towards the timeout.
+        cut: The stream's measurements if it reached a server, and neither side ended it on purpose.
+    """
+
+    accepted: bool = False
+    made_progress: bool = False
+    idle_s: float = 0.0
+    cut: StreamCut | None = None
+
 
 class RetryPolicy:
     """Decides how long to wait between connection attempts and when to give up, and logs the failures.
+
+    Only progress restarts the timeout and the backoff. A server that merely accepts the worker does not.
+
+    Args:
+        connect_timeout_s: Seconds to keep trying until a server first accepts the worker.
+        server_timeout_s: Seconds to keep trying after the last progress.
+        clock: Returns a monotonic time in seconds.
 
     Attributes:
         num_connections: Number of streams on which a server has accepted the worker.
     """
 
-    def __init__(self, connect_timeout_s: float, server_timeout_s: float) -> None:
+    def __init__(
+        self, connect_timeout_s: float, server_timeout_s: float, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self.num_connections = 0
         self._connect_timeout_s = connect_timeout_s
         self._server_timeout_s = server_timeout_s
+        self._clock = clock
         self._logged_error: type[LoscarError] | None = None
+        self._cuts = CutHistory()
+        self._num_cuts = 0  # Since an attempt last ended in another way.
+        self._num_fruitless = 0  # Accepted streams since the last progress.
+        self._has_advised = False
+        self._cut_logged_s = -math.inf
         self.restart()
 
     def restart(self) -> None:
         """Start the timeout and the backoff from the beginning."""
-        self._started_s = time.monotonic()
+        self._started_s = self._clock()
         self._backoff_s = INITIAL_BACKOFF_S
+        self._num_fruitless = 0
 
     def on_connected(self) -> None:
         self.num_connections += 1
-        self._logged_error = None
-        if self.num_connections > 1:
+        if self.num_connections > 1 and self._logged_error is not None:
             log.warning("connected again")  # At the same level as the message about the lost connection.
+        self._logged_error = None
 
     @property
     def remaining_s(self) -> float:
         """Seconds until the worker gives up."""
-        return self._started_s + self._timeout_s - time.monotonic()
+        return self._started_s + self._timeout_s - self._clock()
 
     @property
     def _timeout_s(self) -> float:
         return self._server_timeout_s if self.num_connections else self._connect_timeout_s
 
-    def on_failure(self, cause: LoscarError, target: str, servers: Sequence[str]) -> float:
-        """Log a failed attempt at `target` unless it repeats the last one, and return the seconds until the next.
+    def on_failure(
+        self,
+        cause: LoscarError,
+        target: str,
+        servers: Sequence[str],
+        outcome: StreamOutcome = StreamOutcome(),
+        *,
+        is_training: bool = False,
+    ) -> float:
+        """Log a failed attempt at `target` unless it repeats earlier ones, and return the seconds until the next.
+
+        Args:
+            cause: The error that ended the attempt.
+            target: The address that was tried.
+            servers: All addresses of the server.
+            outcome: What the attempt achieved.
+            is_training: Whether the worker has begun to train.
 
         Raises:
             LoscarError: If the timeout has expired.
         """
-        addresses = ", ".join(servers)
-        timeout_s = self._timeout_s
-        remaining_s = self.remaining_s
-        if self.num_connections:
-            if remaining_s <= 0:
-                raise ServerLostError(f"no server at {addresses} for {timeout_s:g} s: {cause}")
-            if self._logged_error is None:
-                log.warning("connection to %s lost (%s): training continues while reconnecting", target, cause)
-            elif self._logged_error is not type(cause):
-                log.warning("cannot reconnect to %s yet (%s): training continues while reconnecting", target, cause)
+        if outcome.made_progress:
+            self.restart()
         else:
-            was_rejected = isinstance(cause, RejectedError)
-            if remaining_s <= 0:
-                if was_rejected:
-                    raise cause
-                error = ConnectError(f"no server at {addresses} within {timeout_s:g} s: {cause}")
-                is_private_target = all(is_private(parse_address(text, "server")[0]) for text in target.split(","))
-                if is_private_target and cause.hint == ConnectError.hint:
-                    raise error.with_hint(
-                        f"check that the server runs; {target} is a private address, so from another network you "
-                        "need a VPN, or a server that was started with --advertise PUBLIC_HOST"
-                    )
-                raise error.with_hint(cause.hint)
-            if self._logged_error is None:
-                problem = "not accepted by the server at" if was_rejected else "no server at"
-                log.warning("%s %s yet (%s): trying for %g s", problem, addresses, cause, timeout_s)
-        self._logged_error = type(cause)
-        delay_s = min(self._backoff_s * _JITTER.uniform(0.5, 1.5), remaining_s)
+            self._started_s += outcome.idle_s
+            self._num_fruitless += outcome.accepted
+        advice = self._record_cut(outcome.cut)
+        if self.num_connections:
+            self._check_timeout(cause, ", ".join(servers), outcome, is_training=is_training)
+            self._log_loss(cause, target, is_training=is_training)
+        else:
+            self._on_never_connected(cause if advice is None else cause.with_hint(advice), target, ", ".join(servers))
+        if advice is not None and not self._has_advised:
+            self._has_advised = True
+            log.warning("%s", advice)
+        if outcome.made_progress and outcome.cut is not None:
+            return 0.0
+        delay_s = min(self._backoff_s * _JITTER.uniform(0.5, 1.5), self.remaining_s)
         self._backoff_s = min(MAX_BACKOFF_S, self._backoff_s * 2)
         return delay_s
+
+    def _record_cut(self, cut: StreamCut | None) -> str | None:
+        """Add an attempt to the series of cuts or end the series, and return the advice that the series suggests."""
+        if cut is None:
+            self._cuts.clear()
+            self._num_cuts = 0
+            return None
+        self._cuts.add(cut)
+        self._num_cuts += 1
+        return self._cuts.diagnose()
+
+    def _check_timeout(self, cause: LoscarError, addresses: str, outcome: StreamOutcome, *, is_training: bool) -> None:
+        """Raise an error if a worker that a server has accepted before has been without progress for too long."""
+        waited_s = self._clock() - self._started_s
+        never_began = outcome.accepted and not is_training and self._num_fruitless >= MAX_FRUITLESS_STREAMS
+        error: LoscarError
+        if never_began and waited_s >= self._connect_timeout_s:
+            error = ConnectError(f"no progress with {addresses} within {self._connect_timeout_s:g} s: {cause}")
+        elif waited_s >= self._server_timeout_s:
+            problem = "no progress with" if self._num_fruitless and outcome.cut is not None else "no server at"
+            error = ServerLostError(f"{problem} {addresses} for {self._server_timeout_s:g} s: {cause}")
+        else:
+            return
+        advice = self._cuts.diagnose()
+        raise error if advice is None else error.with_hint(advice)
+
+    def _log_loss(self, cause: LoscarError, target: str, *, is_training: bool) -> None:
+        if self._num_cuts > MAX_LOGGED_RECONNECTS:
+            if (
+                self._num_cuts == MAX_LOGGED_RECONNECTS + 1
+                or self._clock() >= self._cut_logged_s + QUIET_LOG_INTERVAL_S
+            ):
+                self._cut_logged_s = self._clock()
+                log.warning(
+                    "connection to %s cut %d times in a row (%s): transfers resume; the next cuts are not logged",
+                    target,
+                    self._num_cuts,
+                    cause,
+                )
+            return
+        if self._logged_error is None and is_training:
+            log.warning("connection to %s lost (%s): training continues while reconnecting", target, cause)
+        elif self._logged_error is None:
+            log.warning("connection to %s lost before training began (%s): reconnecting", target, cause)
+        elif self._logged_error is not type(cause) and is_training:
+            log.warning("cannot reconnect to %s yet (%s): training continues while reconnecting", target, cause)
+        elif self._logged_error is not type(cause):
+            log.warning("cannot reconnect to %s yet (%s)", target, cause)
+        self._logged_error = type(cause)
+
+    def _on_never_connected(self, cause: LoscarError, target: str, addresses: str) -> None:
+        """Log the first failure of a worker that no server has accepted yet, and raise an error at the timeout."""
+        timeout_s = self._connect_timeout_s
+        was_rejected = isinstance(cause, RejectedError)
+        if self.remaining_s <= 0:
+            if was_rejected:
+                raise cause
+            error = ConnectError(f"no server at {addresses} within {timeout_s:g} s: {cause}")
+            is_private_target = all(is_private(parse_address(text, "server")[0]) for text in target.split(","))
+            if is_private_target and cause.hint == ConnectError.hint:
+                raise error.with_hint(
+                    f"check that the server runs; {target} is a private address, so from another network you "
+                    "need a VPN, or a server that was started with --advertise PUBLIC_HOST"
+                )
+            raise error.with_hint(cause.hint)
+        if self._logged_error is None:
+            problem = "not accepted by the server at" if was_rejected else "no server at"
+            log.warning("%s %s yet (%s): trying for %g s", problem, addresses, cause, timeout_s)
+        self._logged_error = type(cause)

@@ -1,0 +1,208 @@
+"""Tests workers and clients against a real service in this process, through a relay that cuts each connection."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+from cutting_relay import cutting_relay
+from raw_client import NO_BUFFERS, make_layout
+
+from loscar._sync import retry_policy
+from loscar._sync.connection import Connection, ConnectionOptions
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import ConnectError
+from loscar_core.protocol.config import Aggregation, RunConfig
+from loscar_core.protocol.messages import LeaveReason, WorkerReport
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
+from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
+from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.rpc import admin_client, stream_cuts
+from loscar_proto.rpc.admin_client import AdminClient
+from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.call_status import CallStatus
+from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, SERVER_OPTIONS
+from loscar_proto.rpc.stream_cuts import DOWNLOAD_ADVICE, MTU_ADVICE
+from loscar_server.service import ParameterService
+
+SIZE = 100_000
+LIMIT = 100_000
+"""A stream carries a quarter of the model, of a contribution and of an aggregate."""
+
+
+@contextlib.asynccontextmanager
+async def serve(rounds: int | None = None, **limits: Any) -> AsyncIterator[tuple[ParameterService, int]]:
+    """Yield a service with dense float32 rounds, and its port."""
+    config = RunConfig(
+        rounds=rounds,
+        selection=SelectionKind.ALL,
+        wire_dtype=WireDtype.FLOAT32,
+        aggregation=Aggregation.MEAN,
+        local_steps=1,
+    )
+    machine = ServerStateMachine(config, ServerLimits(**limits), b"r" * 16, time.monotonic())
+    service = ParameterService(machine, None, lambda _: None)
+    server = grpc.aio.server(options=SERVER_OPTIONS)
+    server.add_generic_rpc_handlers([service.make_rpc_handler()])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    timer = asyncio.create_task(service.run_timer())
+    try:
+        yield service, port
+    finally:
+        timer.cancel()
+        await server.stop(0)
+
+
+async def run_worker(address: str, seed: int, step: float = 1.0, **options: float) -> WorkerStateMachine:
+    """Run a worker that adds `step` to every coordinate in each round, and return its engine after the run."""
+    vector = np.random.default_rng(seed).integers(1 << 20, size=SIZE).astype(np.float32)
+    engine = WorkerStateMachine(f"w{seed}", bytes([seed + 1]) * 16, make_layout(SIZE), vector, NO_BUFFERS, slot=seed)
+    connection = Connection(engine, ConnectionOptions((address,), **options), WorkerReport)  # type: ignore[arg-type]
+
+    def deliver(effects: Sequence[WorkerEffect]) -> None:
+        for effect in effects:
+            if isinstance(effect, RoundOpened):
+                connection.send(engine.make_contribution(effect, engine.anchor.vector + step, NO_BUFFERS, 1, 0) or ())
+            elif isinstance(effect, RunEnded):
+                connection.leave(LeaveReason.FINISHED)
+
+    await connection.run(deliver)
+    return engine
+
+
+@pytest.mark.parametrize("direction", ["up", pytest.param("down", marks=pytest.mark.slow)])
+def test_run_finishes_although_no_stream_carries_a_model_or_a_round(
+    direction: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retry_policy, "INITIAL_BACKOFF_S", 0.01)
+
+    async def main() -> None:
+        async with serve(rounds=1, min_workers=2) as (service, port):
+            async with cutting_relay(port, **{direction: LIMIT}) as address:  # type: ignore[arg-type]
+                engines = await asyncio.gather(run_worker(address, 0), run_worker(address, 1))
+            assert service.machine.replica is not None
+            assert service.machine.lost_progress == {}
+            for engine in engines:
+                np.testing.assert_array_equal(engine.anchor.vector, service.machine.replica.vector)
+                assert engine.contribution_log.records[2].subtracted_mask == 0b1111  # All buckets of the final round.
+
+    asyncio.run(main())
+    assert "lost before training began" in caplog.text
+    assert caplog.text.count("connected again") <= 2 * retry_policy.MAX_LOGGED_RECONNECTS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("direction", ["up", "down"])
+def test_worker_gives_up_and_names_the_mtu_if_large_messages_never_arrive(direction: str) -> None:
+    """For "down", another worker supplies the initial model, which this worker then has to download."""
+
+    async def main() -> None:
+        async with serve(min_workers=1, worker_timeout_s=0.5, heartbeat_s=0.1) as (service, port):
+            if direction == "down":
+                donor = asyncio.create_task(run_worker(f"127.0.0.1:{port}", 0))
+                await wait_for_model(service)
+                donor.cancel()
+            async with cutting_relay(port, stalls=True, **{direction: 8000}) as address:
+                with pytest.raises(ConnectError, match="no progress with") as raised:
+                    await run_worker(address, 1, connect_timeout_s=3.0)
+            assert MTU_ADVICE in raised.value.hint
+
+    asyncio.run(main())
+
+
+async def wait_for_model(service: ParameterService) -> None:
+    while service.machine.replica is None:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+
+
+def test_fetch_returns_one_round_although_rounds_pass_between_its_streams(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # How much of a stream's last bytes arrives depends on timing, so any sizes count as similar here.
+    for name, value in {"SIZE_TOLERANCE": 1e9, "MIN_SIZE_LIMIT_BYTES": 1, "MIN_AGE_LIMIT_S": 1e9}.items():
+        monkeypatch.setattr(stream_cuts, name, value)
+    continue_download = AdminClient._continue_download
+
+    async def main() -> None:
+        async with serve(min_workers=1) as (service, port), cutting_relay(port, down=LIMIT) as address:
+            worker = asyncio.create_task(run_worker(f"127.0.0.1:{port}", 0))
+            await wait_for_model(service)
+            replica = service.machine.replica
+            assert replica is not None
+            initial = replica.vector - replica.position.round
+
+            async def continue_after_a_round(client: AdminClient, download: Any) -> None:
+                position = replica.position
+                while replica.position == position:  # noqa: ASYNC110
+                    await asyncio.sleep(0.001)
+                await continue_download(client, download)
+
+            monkeypatch.setattr(AdminClient, "_continue_download", continue_after_a_round)
+            client = AdminClient(address, ClientSecurity())
+            model = await client.fetch_model()
+            await client.close()
+            worker.cancel()
+            await asyncio.gather(worker, return_exceptions=True)
+            np.testing.assert_array_equal(model.vector, initial + model.position.round)
+
+    asyncio.run(main())
+    assert caplog.text.count(DOWNLOAD_ADVICE) == 1
+
+
+def test_fetch_starts_over_if_the_server_has_lost_its_copy_and_releases_the_copy() -> None:
+    async def main() -> None:
+        async with serve(rounds=1, min_workers=1) as (service, port):
+            engine = await run_worker(f"127.0.0.1:{port}", 0)
+            download = admin_client._ModelDownload()
+            client = AdminClient(f"127.0.0.1:{port}", ClientSecurity())
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+                first = pb.ModelChunk.FromString(await channel.unary_stream(FETCH_MODEL_METHOD)(b"").read())
+            first.values = bytes(len(first.values))  # The prefix of another model.
+            download.add(first)
+            await client._continue_download(download)
+            assert download.model is not None
+            np.testing.assert_array_equal(download.model.vector, engine.anchor.vector)
+            await client.fetch_model()
+            await client.close()
+            assert list(service._downloads._downloads) == [download.id]
+
+    asyncio.run(main())
+
+
+def test_status_survives_a_write_that_is_pending_when_the_stream_ends() -> None:
+    async def reject(_: object, context: Any) -> None:
+        await context.read()
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, "the real reason")
+
+    async def upload(call: Any) -> None:
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
+            while True:
+                await call.write(bytes(1 << 20))
+
+    async def main() -> None:
+        server = grpc.aio.server()
+        methods = {"m": grpc.stream_stream_rpc_method_handler(reject)}
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("s", methods)])
+        port = server.add_insecure_port("127.0.0.1:0")
+        await server.start()
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            for _ in range(10):
+                call = channel.stream_stream("/s/m")()
+                status = CallStatus(call)
+                await upload(call)
+                with pytest.raises(grpc.aio.AioRpcError) as raised:
+                    await call.read()
+                assert (await status.restore(call, raised.value)).details() == "the real reason"
+        await server.stop(0)
+
+    asyncio.run(main())

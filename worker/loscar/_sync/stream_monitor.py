@@ -1,0 +1,86 @@
+"""Observes one connection attempt, so that the retry policy knows what it achieved. It runs on the I/O thread."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+from loscar._sync.retry_policy import StreamOutcome
+from loscar_core.errors import ConnectError, LoscarError
+from loscar_core.protocol.messages import LeaveReason
+from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_proto.rpc.outbox import Outbox
+from loscar_proto.rpc.stream_cuts import StreamCut
+
+MIN_IDLE_STREAM_S = 0.5
+"""Age from which a stream with nothing to do counts as working. Otherwise reconnecting could become a busy loop."""
+
+MIN_MTU_BYTES = 1200
+"""Size of a message that fits into one packet on any path."""
+
+
+class StreamMonitor:
+    """Collects the events of one stream.
+
+    Args:
+        engine: The worker's protocol state machine.
+        was_cut: Whether the previous stream led to the same address and was cut.
+
+    Attributes:
+        fell_silent: Whether one side has heard nothing from the other for a whole lease.
+    """
+
+    def __init__(self, engine: WorkerStateMachine, *, was_cut: bool = False) -> None:
+        self.was_cut = was_cut
+        self.fell_silent = False
+        self._engine = engine
+        self._num_advances = engine.transfers.num_advances
+        self._accepted = False
+        self._was_dismissed = False
+        self._opened_s = time.monotonic()
+        self._idle_s = 0.0
+        self._ended_idle = False
+        self._cut: StreamCut | None = None
+
+    @property
+    def _is_transferring(self) -> bool:
+        return self._engine.transfers.is_uploading or self._engine.snapshot_receiver.incoming is not None
+
+    def on_opened(self) -> None:
+        self._opened_s = time.monotonic()
+
+    def on_welcome(self) -> None:
+        self._accepted = True
+
+    def on_heartbeat_reply(self) -> None:
+        if not self._is_transferring:
+            self._idle_s = time.monotonic() - self._opened_s
+
+    def on_silence(self) -> None:
+        self.fell_silent = True
+
+    def on_goodbye(self, reason: LeaveReason) -> None:
+        if reason is LeaveReason.LEASE_EXPIRED:
+            self.on_silence()
+        else:
+            self._was_dismissed = True
+
+    def on_closed(self, outbox: Outbox, *, is_channel_ready: bool) -> None:
+        """Take the stream's measurements. Call this before the engine discards the stream's state."""
+        age_s = time.monotonic() - self._opened_s
+        is_idle = self._idle_s > 0 and not (self._is_transferring or self.fell_silent)
+        self._ended_idle = is_idle and age_s >= MIN_IDLE_STREAM_S
+        window = outbox.window
+        lost_large_hello = is_channel_ready and self.fell_silent and window.sent_bytes > MIN_MTU_BYTES
+        if self._accepted or lost_large_hello:
+            self._cut = StreamCut(age_s, window.sent_bytes, window.acked_bytes, outbox.received_bytes)
+
+    def outcome(self, cause: LoscarError) -> StreamOutcome:
+        """Return what the attempt achieved, given the error that ended it."""
+        has_advanced = self._engine.transfers.num_advances > self._num_advances
+        # A server that sends its workers away, for example until it has a quorum, is working too.
+        made_progress = has_advanced or self._ended_idle or self._was_dismissed
+        cut = None
+        if self._cut is not None and isinstance(cause, ConnectError) and not self._was_dismissed:
+            cut = replace(self._cut, stalled=self.fell_silent and not made_progress)
+        return StreamOutcome(self._accepted, made_progress, self._idle_s, cut)
