@@ -44,7 +44,7 @@ DATA = (
 )
 ERRORS = """AuthenticationError ConfigError ConnectError InterruptedRunError LoscarError ModelChangedError
 NonFiniteError DivergedError ProtocolError RejectedError ReplicaDivergedError RunFinishedError ServerLostError
-SessionFailedError SupersededError VersionMismatchError ModelMismatchError RunMismatchError"""
+SessionFailedError SupersededError VersionMismatchError ModelMismatchError RunMismatchError ProxyError"""
 EXPORTED = {
     "loscar": {"RoundRecord", "Session", "attach", "join", "lr_scheduler", *ERRORS.split()},
     "loscar_core": {"PROTOCOL_VERSION"},

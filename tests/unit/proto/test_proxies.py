@@ -24,6 +24,7 @@ from torch import nn
 
 import loscar
 from loscar._sync import connection
+from loscar._sync.retry_policy import RetryPolicy
 from loscar_cli.tls.join_urls import load_join_url_issuer
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, JoinUrlError, ProxyError
 from loscar_core.server.status import RunStatus
@@ -133,6 +134,15 @@ def test_new_worker_retries_404_until_its_timeout_and_names_the_status() -> None
     with serving(answer_slowly) as address, pytest.raises(ConnectError, match=r"within 2 s: .*HTTP 404") as raised:
         loscar.join(address, nn.Linear(2, 2), connect_timeout_s=2)
     assert "route the path" in raised.value.hint
+
+
+def test_member_that_gives_up_gets_the_hint_for_the_proxy() -> None:
+    policy = RetryPolicy(connect_timeout_s=0, server_timeout_s=0)
+    policy.on_connected()
+    cause = from_status(grpc.StatusCode.UNIMPLEMENTED, "Received http2 header with status: 404")
+    with pytest.raises(loscar.ServerLostError, match=FOREIGN) as raised:
+        policy.on_failure(cause, "proxy:443", ["proxy:443"])
+    assert raised.value.hint == cause.hint
 
 
 # --- CONNECT ---

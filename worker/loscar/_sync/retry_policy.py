@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from loscar_core.errors import ConnectError, LoscarError, RejectedError, ServerLostError
+from loscar_core.errors import ConnectError, LoscarError, ProxyError, RejectedError, ServerLostError
 from loscar_proto.rpc.address import is_private, parse_address
 from loscar_proto.rpc.stream_cuts import CutHistory, StreamCut
 
@@ -159,7 +159,7 @@ class RetryPolicy:
             error = ServerLostError(f"{problem} {addresses} for {self._server_timeout_s:g} s: {cause}")
         else:
             return
-        advice = self._cuts.diagnose()
+        advice = self._cuts.diagnose() or (cause.hint if isinstance(cause, ProxyError) else None)
         raise error if advice is None else error.with_hint(advice)
 
     def _log_loss(self, cause: LoscarError, target: str, *, is_training: bool) -> None:
