@@ -75,7 +75,8 @@ class CutHistory:
         findings = []
         if age_s := _common_value([cut.age_s for cut in cuts], AGE_TOLERANCE, MIN_AGE_LIMIT_S):
             findings.append(f"after about {age_s:.0f} s, so {AGE_ADVICE}")
-        if _common_size([cut.sent_bytes for cut in cuts]) or _common_size([cut.acked_bytes for cut in cuts]):
+        acked = [cut.acked_bytes for cut in cuts]
+        if _common_size(acked) or (all(acked) and _common_size([cut.sent_bytes for cut in cuts])):
             sent = int(median(cut.sent_bytes + cut.acked_bytes for cut in cuts) / 2)  # The limit is between the two.
             findings.append(f"after sending about {format_bytes(sent)}, so {UPLOAD_ADVICE}")
         elif not findings and (received := _common_size([cut.received_bytes for cut in cuts])):

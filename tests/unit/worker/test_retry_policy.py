@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-import pytest
+from types import SimpleNamespace
 
+import pytest
+from raw_client import make_engine
+
+from loscar._sync import stream_monitor
 from loscar._sync.retry_policy import MAX_BACKOFF_S, QUIET_LOG_INTERVAL_S, RetryPolicy, StreamOutcome
 from loscar_core.errors import ConnectError, ServerLostError
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.messages import Welcome
+from loscar_proto.rpc.outbox import Outbox
 from loscar_proto.rpc.stream_cuts import AGE_ADVICE, DOWNLOAD_ADVICE, MTU_ADVICE, UPLOAD_ADVICE, CutHistory, StreamCut
 
 
@@ -48,7 +55,7 @@ def test_time_with_nothing_to_do_does_not_count_towards_the_timeout() -> None:
 def test_streams_with_progress_reconnect_at_once_and_are_logged_rarely(caplog: pytest.LogCaptureFixture) -> None:
     streams = Streams(is_training=False)
     while streams.now < 1.5 * QUIET_LOG_INTERVAL_S:
-        assert streams.run(StreamCut(0.5, sent_bytes=1 << 20), made_progress=True) == 0
+        assert streams.run(StreamCut(0.5, 1 << 20, 1 << 19), made_progress=True) == 0
     assert len(caplog.messages) == 9
     assert caplog.text.count(UPLOAD_ADVICE) == 1
     assert "training continues" not in caplog.text
@@ -57,11 +64,15 @@ def test_streams_with_progress_reconnect_at_once_and_are_logged_rarely(caplog: p
 @pytest.mark.parametrize(
     ("cuts", "advice"),
     [
-        ([StreamCut(age_s, size) for age_s, size in [(3, 1_100_000), (0.4, 1_050_000), (9, 1_200_000)]], UPLOAD_ADVICE),
+        (
+            [StreamCut(age_s, size, 1) for age_s, size in [(3, 1_100_000), (0.4, 1_050_000), (9, 1_200_000)]],
+            UPLOAD_ADVICE,
+        ),
         ([StreamCut(age_s, size) for age_s, size in [(60.0, 9 << 20), (60.1, 1 << 20), (60.0, 900)]], AGE_ADVICE),
         ([StreamCut(age_s, received_bytes=1 << 20) for age_s in (1, 2, 4)], DOWNLOAD_ADVICE),
         ([StreamCut(15, stalled=True)] * 2, MTU_ADVICE),
         ([StreamCut(60, 1 << 20)] * 2, None),
+        ([StreamCut(age_s, 1 << 16) for age_s in (1, 2, 4)], None),
         ([StreamCut(age_s, age_s << 20) for age_s in (10, 300, 40)], None),
     ],
 )
@@ -72,3 +83,19 @@ def test_diagnosis_names_only_the_setting_that_matches_the_cuts(cuts: list[Strea
     text = history.diagnose() or ""
     named = [each for each in (AGE_ADVICE, UPLOAD_ADVICE, DOWNLOAD_ADVICE, MTU_ADVICE) if each in text]
     assert named == ([] if advice is None else [advice])
+
+
+@pytest.mark.parametrize(("silent_s", "stalled"), [(1.0, False), (10.0, True)])
+def test_stream_that_breaks_after_a_silence_counts_as_stalled(
+    silent_s: float, stalled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Linux breaks a connection whose packets are dropped after 10 s, which is before the lease expires."""
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(stream_monitor, "time", clock)
+    engine = make_engine("w", 8)
+    engine.on_message(Welcome(b"r" * 16, 1, 0, RunConfig(), 2.0, 15.0, (), -1.0))
+    monitor = stream_monitor.StreamMonitor(engine)
+    monitor.on_welcome()
+    clock.monotonic = lambda: silent_s
+    monitor.on_closed(Outbox(), is_channel_ready=False)
+    assert monitor.outcome(ConnectError("timed out")).cut == StreamCut(silent_s, stalled=stalled)

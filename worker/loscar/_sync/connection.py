@@ -426,6 +426,7 @@ class Connection:
         outbox = self._outbox
         assert outbox is not None
         outbox.on_received(len(data))
+        self._stream.on_message()
         for message in await self._call_or_leave(call, decode_server_messages, data):
             if isinstance(message, Receipt):
                 await self._call_or_leave(call, outbox.on_receipt, message)

@@ -15,6 +15,12 @@ from loscar_proto.rpc.stream_cuts import StreamCut
 MIN_IDLE_STREAM_S = 0.5
 """Age from which a stream with nothing to do counts as working. Otherwise reconnecting could become a busy loop."""
 
+SILENT_HEARTBEATS = 3
+"""Number of heartbeat intervals without a message after which a stream that breaks counts as silent.
+
+The operating system may give up a connection on which nothing gets through before the lease expires.
+"""
+
 MIN_MTU_BYTES = 1200
 """Size of a message that fits into one packet on any path."""
 
@@ -27,7 +33,7 @@ class StreamMonitor:
         was_cut: Whether the previous stream led to the same address and was cut.
 
     Attributes:
-        fell_silent: Whether one side has heard nothing from the other for a whole lease.
+        fell_silent: Whether one side had heard nothing from the other for a long time when the stream ended.
     """
 
     def __init__(self, engine: WorkerStateMachine, *, was_cut: bool = False) -> None:
@@ -37,7 +43,7 @@ class StreamMonitor:
         self._num_advances = engine.transfers.num_advances
         self._accepted = False
         self._was_dismissed = False
-        self._opened_s = time.monotonic()
+        self._opened_s = self._last_message_s = time.monotonic()
         self._idle_s = 0.0
         self._ended_idle = False
         self._cut: StreamCut | None = None
@@ -47,7 +53,10 @@ class StreamMonitor:
         return self._engine.transfers.is_uploading or self._engine.snapshot_receiver.incoming is not None
 
     def on_opened(self) -> None:
-        self._opened_s = time.monotonic()
+        self._opened_s = self._last_message_s = time.monotonic()
+
+    def on_message(self) -> None:
+        self._last_message_s = time.monotonic()
 
     def on_welcome(self) -> None:
         self._accepted = True
@@ -67,7 +76,15 @@ class StreamMonitor:
 
     def on_closed(self, outbox: Outbox, *, is_channel_ready: bool) -> None:
         """Take the stream's measurements. Call this before the engine discards the stream's state."""
-        age_s = time.monotonic() - self._opened_s
+        now = time.monotonic()
+        age_s = now - self._opened_s
+        welcome = self._engine.welcome
+        if (
+            self._accepted
+            and welcome is not None
+            and now > self._last_message_s + SILENT_HEARTBEATS * welcome.heartbeat_s
+        ):
+            self.on_silence()
         is_idle = self._idle_s > 0 and not (self._is_transferring or self.fell_silent)
         self._ended_idle = is_idle and age_s >= MIN_IDLE_STREAM_S
         window = outbox.window
