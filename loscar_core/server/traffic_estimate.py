@@ -54,5 +54,6 @@ class TrafficEstimator:
         self._next_report_s = 2 * self._total_s  # A fluctuating rate must not flood the log.
         return (
             f"expected traffic per day, in each direction: {format_bytes(bytes_per_s * DAY_S)} per worker "
-            f"({format_rate(bytes_per_s)}) and {format_bytes(total * DAY_S)} at the server; --max-bandwidth limits it"
+            f"({format_rate(bytes_per_s)}) and up to {format_bytes(total * DAY_S)} at the server; "
+            "--max-bandwidth limits it"
         )

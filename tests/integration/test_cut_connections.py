@@ -31,6 +31,7 @@ from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.call_status import CallStatus
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, SERVER_OPTIONS
+from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.stream_cuts import DOWNLOAD_ADVICE, MTU_ADVICE
 from loscar_server.service import ParameterService
 
@@ -206,3 +207,29 @@ def test_status_survives_a_write_that_is_pending_when_the_stream_ends() -> None:
         await server.stop(0)
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_fetch_keeps_its_stream_while_growing_chunks_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On this line, the last chunks take longer than the timeout, but little longer than the ones before them."""
+    monkeypatch.setattr(admin_client, "CHUNK_TIMEOUT_S", 1.5)
+    num_calls = 0
+    continue_download = AdminClient._continue_download
+
+    async def count_calls(client: AdminClient, download: Any) -> None:
+        nonlocal num_calls
+        num_calls += 1
+        await continue_download(client, download)
+
+    monkeypatch.setattr(AdminClient, "_continue_download", count_calls)
+
+    async def main() -> None:
+        async with serve(rounds=1, min_workers=1) as (service, port):
+            await run_worker(f"127.0.0.1:{port}", 0)
+            service.admission.bandwidth = BandwidthLimit(20_000)
+            client = AdminClient(f"127.0.0.1:{port}", ClientSecurity())
+            await client.fetch_model()
+            await client.close()
+
+    asyncio.run(main())
+    assert num_calls == 1

@@ -84,5 +84,28 @@ def test_run_logs_its_traffic_per_day_at_the_start_and_after_changes() -> None:
         return [line.text for line in server.logged(fx.LogLine) if "per day" in line.text]
 
     [first] = run(20, 1.0)
-    assert "345.6 MB per worker (32 kbit/s) and 691.2 MB at the server" in first
+    assert "345.6 MB per worker (32 kbit/s) and up to 691.2 MB at the server" in first
     assert len(run(40, 0.25)) == 2
+
+
+@pytest.mark.parametrize("num_cuts", [1, 2])
+def test_long_final_round_still_waits_for_a_worker_whose_stream_is_cut(num_cuts: int) -> None:
+    server = server_in_final_round()
+    assert server.machine.current_round is not None
+    first, *others = server.machine.current_round.buckets
+    server.tick(server.now + 0.9 * ROUND_TIMEOUT_S)
+    server.send(2, server.contribution(bucket=first.index))
+    server.tick(server.now + 0.5 * ROUND_TIMEOUT_S)
+    final_round = server.round + 1
+    for peer in range(2, 2 + num_cuts):
+        server.drop(peer)
+        server.tick(server.now + 1)
+        assert server.round < final_round
+        server.hello(peer + 1, "w2", was_cut=True)
+        while server.member(peer + 1).replication.transfer is not None:
+            server.drained(peer + 1)
+        server.ready(peer + 1)
+    for bucket in others:
+        server.send(2 + num_cuts, server.contribution(bucket=bucket.index))
+    assert server.logged(fx.RoundCommitted)[-1].position.round == final_round
+    assert server.member(2 + num_cuts).state is MemberState.ACTIVE

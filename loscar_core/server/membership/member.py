@@ -252,6 +252,7 @@ class MemberStats:
 
     def copy_from_previous_connection(self, previous: MemberStats) -> None:
         """Take over the history of the same worker's previous stream, since its link and speed are unchanged."""
+        self.last_transfer_s = previous.last_transfer_s
         self.rounds_contributed = previous.rounds_contributed
         self.num_demotions = previous.num_demotions
         self._latencies_s = previous._latencies_s

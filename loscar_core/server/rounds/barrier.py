@@ -123,6 +123,7 @@ class RoundBarrier:
         self._is_idle = is_idle
         self.pending_workers: Mapping[bytes, float] = {}  # Deadlines of the last decision, if it was `WaitForWorkers`.
         self.no_workers_since_s: float | None = None  # Start of the current series of `NoWorkers` decisions.
+        self._final_bucket_s = -math.inf  # When a final round last received a bucket.
         self._held_until_s: dict[bytes, float] = {}  # By the ID of a worker whose stream was cut.
         # These caches avoid a scan of thousands of members for every message.
         self._awaited: list[Member] = []
@@ -131,8 +132,11 @@ class RoundBarrier:
 
     @property
     def hard_deadline_s(self) -> float:
-        """Server time until which a single worker can delay the round, however often the round restarts."""
-        return self.timing.first_opened_s + self._limits.round_timeout_s
+        """Server time until which a single worker can delay the round, however often the round restarts.
+
+        A final round can take long on a slow line, so its timeout begins again with each bucket that arrives.
+        """
+        return max(self.timing.first_opened_s, self._final_bucket_s) + self._limits.round_timeout_s
 
     @property
     def num_awaited_workers(self) -> int:
@@ -229,6 +233,8 @@ class RoundBarrier:
     def on_bucket_received(self, sender: Member, bucket: int, now: float) -> None:
         """Update the cached deadlines and awaited workers after `sender` has delivered one range of its update."""
         self._prune_timeouts()
+        if self._is_final and sender.straggler_aggregator is None:
+            self._final_bucket_s = now
         if sender.state is not MemberState.ACTIVE:
             self._blocked_until_s = -math.inf  # The final round may have been waiting only for this member.
         if sender.straggler_aggregator is not None or now < self._blocked_until_s:
@@ -242,7 +248,8 @@ class RoundBarrier:
 
     def hold_for(self, member: Member, until_s: float = math.inf) -> None:
         """Close no bucket until `release` is called for this worker, `until_s` passes, or the round times out."""
-        self._held_until_s[member.worker_id] = min(until_s, self.timing.pause_end_s + self._limits.round_timeout_s)
+        since_s = max(self.timing.pause_end_s, self._final_bucket_s)
+        self._held_until_s[member.worker_id] = min(until_s, since_s + self._limits.round_timeout_s)
 
     def release(self, member: Member) -> None:
         """Undo `hold_for`."""

@@ -33,6 +33,9 @@ CALL_TIMEOUT_S = 10.0
 CHUNK_TIMEOUT_S = 20.0
 """Time without a chunk after which a download that has begun continues on a new connection."""
 
+CHUNK_TIMEOUT_FACTOR = 4.0
+"""On a slow line, that time is this multiple of the longest wait for a chunk so far, because the chunks grow."""
+
 RESUME_TIMEOUT_S = 30.0
 """Time without progress after which a download that has begun fails."""
 
@@ -182,17 +185,22 @@ class AdminClient:
     async def _continue_download(self, download: _ModelDownload) -> None:
         """Receive the rest of the model in one call, or raise the error that ends the call."""
         call = await self._call_fetch_model(download)
+        timeout_s = CHUNK_TIMEOUT_S
         try:
             while not download.is_complete:
-                # The first chunk may take long, because the server copies the model.
-                chunk = await asyncio.wait_for(call.read(), None if download.model is None else CHUNK_TIMEOUT_S)
+                if download.model is None:  # The first chunk may take long, because the server copies the model.
+                    chunk = await call.read()
+                else:
+                    started_s = time.monotonic()
+                    chunk = await asyncio.wait_for(call.read(), timeout_s)
+                    timeout_s = max(timeout_s, CHUNK_TIMEOUT_FACTOR * (time.monotonic() - started_s))
                 if chunk is grpc.aio.EOF:
                     raise MalformedMessageError(f"the model ended after {download.filled} values")
                 download.add(chunk)
         except grpc.RpcError as error:
             raise from_rpc_error(error, self._target) from None
         except asyncio.TimeoutError:
-            raise ConnectError(f"no message from the server for {CHUNK_TIMEOUT_S:g} s") from None
+            raise ConnectError(f"no message from the server for {timeout_s:.0f} s") from None
         finally:
             call.cancel()
 
