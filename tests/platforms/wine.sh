@@ -14,6 +14,9 @@ export WINEPREFIX="$home/prefix" WINEDEBUG=-all WINEPATH="$home/venv/Scripts"
 export WINEDLLOVERRIDES="mscoree,mshtml,winedbg.exe=d;ucrtbase=n,b"
 # PyTorch's OpenMP runtime aborts if it cannot query the NUMA nodes, which Wine 8 does not implement.
 export KMP_AFFINITY=disabled
+# Wine sends only part of a large buffer if the receiver is slow (https://github.com/grpc/grpc/issues/28524). gRPC's
+# default socket code for Windows then aborts, but its older code continues.
+export GRPC_EXPERIMENTS=-event_engine_client,-event_engine_listener
 
 # Python cannot start if Wine gives it a regular file as a standard stream, so both outputs go through pipes.
 run() {
