@@ -34,14 +34,15 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 STRAGGLER_LATENCY_RATIO = 3.0
 """Minimum ratio of a straggler's latency to the median latency."""
 
-LIMITED_STRAGGLER_LATENCY_RATIO = 1.25
-"""That ratio for a worker with a bandwidth limit. The limit should not slow down the other workers."""
-
 MIN_STRAGGLER_DELAY_STEPS = 3.0
 """Minimum delay that a straggler causes per sweep of the model, in steps of the fastest worker."""
 
 MIN_STRAGGLER_DELAY_S = 0.5
 """Minimum delay that a straggler causes per sweep of the model, in seconds."""
+
+LIMITED_STRAGGLER_LATENCY_RATIO = 1.25
+LIMITED_STRAGGLER_DELAY_FACTOR = 0.1
+"""The lower ratio and the factor on both delays for a worker with a bandwidth limit, which must not slow the others."""
 
 MIN_LATENCY_SAMPLES = 4
 """Minimum number of updates before a worker can count as a straggler, since the first may be slow for other reasons."""
@@ -97,16 +98,18 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
 
 def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Sequence[Member]) -> bool:
     """Return whether `member`, at a latency of `latency_s`, would delay the rounds of `peers` like a straggler."""
+    speeds = (active.stats.speed.step_s for active in sync.members.active())
+    step_s = min((seconds for seconds in speeds if seconds is not None), default=0.0)
+    min_cost_s = max(MIN_STRAGGLER_DELAY_S, MIN_STRAGGLER_DELAY_STEPS * step_s)
     ratio = STRAGGLER_LATENCY_RATIO
     unlimited = [peer for peer in peers if not peer.hello.is_bandwidth_limited]
     if member.hello.is_bandwidth_limited and unlimited:
         peers = unlimited
         ratio = LIMITED_STRAGGLER_LATENCY_RATIO
+        min_cost_s *= LIMITED_STRAGGLER_DELAY_FACTOR
     median_s = statistics.median_low(peer.stats.recent_latency_s for peer in peers)
-    speeds = (active.stats.speed.step_s for active in sync.members.active())
-    step_s = min((seconds for seconds in speeds if seconds is not None), default=0.0)
     cost_s = (latency_s - median_s) * sync.replica.vector.size / sync.tuner.count
-    return latency_s >= ratio * median_s and cost_s >= max(MIN_STRAGGLER_DELAY_S, MIN_STRAGGLER_DELAY_STEPS * step_s)
+    return latency_s >= ratio * median_s and cost_s >= min_cost_s
 
 
 class StragglerAggregator(Aggregator):
