@@ -5,7 +5,7 @@ IP packets, so it includes all headers. `Sweeps` are the times per minute that t
 averages every parameter. The traffic must not exceed the limit by more than 10 %, and a limited worker must not lower
 the others' sweeps by more than 10 %. It needs root.
 
-    python benchmarks/links/bandwidth_limit.py      six minutes
+    python benchmarks/links/bandwidth_limit.py      five minutes
 """
 
 from __future__ import annotations
