@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from recovery_scenarios import replica_report, server_after_rounds
 from scripted_server import ScriptedServer
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.protocol.messages import Receipt, SnapshotRequest
+from loscar_core.protocol.messages import Receipt, SnapshotChunk, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.round_plan import RoundKind
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import MemberState
 
@@ -56,6 +58,25 @@ def test_initial_model_comes_from_a_worker_without_a_limit() -> None:
     server.hello(2)
     server.tick(10.0)
     assert [server.last(peer, SnapshotRequest) is not None for peer in (1, 2)] == [False, True]
+
+
+def test_run_is_recovered_from_a_worker_without_a_limit() -> None:
+    report = replica_report(server_after_rounds(3, 1, 2, value=1.0))
+    server = ScriptedServer(limits={"min_workers": 2})
+    server.hello(1, is_bandwidth_limited=True, **report)
+    server.hello(2, **report)
+    assert [server.last(peer, SnapshotRequest) is not None for peer in (1, 2)] == [False, True]
+
+
+def test_donor_that_delivers_only_the_smallest_chunks_is_not_replaced() -> None:
+    limits = {"min_workers": 1, "worker_timeout_s": 15.0}
+    server = ScriptedServer(limits=limits, sizes=TransferSizes(min_snapshot_chunk_size=2))
+    server.hello(1)
+    for start in range(0, 8, 2):
+        server.tick(server.now + 10)
+        assert not server.closed
+        server.send(1, SnapshotChunk(SnapshotKind.INITIAL_MODEL, start, 8, server.vector[start : start + 2].tobytes()))
+    assert server.machine.replica is not None
 
 
 @pytest.mark.parametrize(("is_limited", "state"), [(True, MemberState.STRAGGLER), (False, MemberState.ACTIVE)])

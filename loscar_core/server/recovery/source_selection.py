@@ -176,8 +176,8 @@ def _best_candidate(
 ) -> ReplicaReport | None:
     """Return the report of the worker whose model to recover from, or None to wait. `needed` workers are a majority."""
 
-    def advancement(report: ReplicaReport) -> tuple[int, int, int]:
-        return report.position.round, report.position.term, -report.peer
+    def advancement(report: ReplicaReport) -> tuple[int, int, bool, int]:
+        return report.position.round, report.position.term, not report.hello.is_bandwidth_limited, -report.peer
 
     holding = Counter(report.current_state for report in candidates)
     top = max(candidates, key=advancement)

@@ -30,7 +30,7 @@ class IncomingWorkerSnapshot:
         peer: ID of the stream on which the values were last requested.
         incarnation: ID of that stream's worker process.
         filled: Number of values that have arrived.
-        advanced_s: Server time at which the upload last advanced by a chunk of the default size.
+        advanced_s: Server time at which the upload last advanced by a chunk of the smallest size.
     """
 
     def __init__(self, hello: Hello, sizes: TransferSizes, kind: SnapshotKind) -> None:
@@ -42,6 +42,7 @@ class IncomingWorkerSnapshot:
         self.advanced_s = -math.inf
         self._hello = hello
         self._chunk_size = sizes.snapshot_chunk_size
+        self._min_chunk_size = min(sizes.min_snapshot_chunk_size, sizes.snapshot_chunk_size)
         self._num_parameters = hello.layout.num_parameters
         self._size = self._num_parameters + hello.layout.buffer_size
         self._values: Floats | None = None
@@ -102,7 +103,7 @@ class IncomingWorkerSnapshot:
             except MemoryError:
                 raise RejectedError(f"a model of {self._size} coordinates does not fit into this server") from None
         self._values[self.filled : self.filled + values.size] = values
-        if ceil_div(self.filled + values.size, self._chunk_size) > ceil_div(self.filled, self._chunk_size):
+        if ceil_div(self.filled + values.size, self._min_chunk_size) > ceil_div(self.filled, self._min_chunk_size):
             self.advanced_s = now
         self.filled += values.size
         self._checksum = crc32(as_bytes(values), self._checksum)
@@ -124,9 +125,14 @@ class IncomingWorkerSnapshot:
         return self.filled == self._size
 
     def deadline(self, timeout_s: float) -> float:
-        """Return the server time at which the worker sending the model is too slow, allowing `timeout_s` per chunk."""
+        """Return the server time at which the worker sending the model is too slow.
+
+        The worker has `timeout_s` for each chunk of the default size. Under a bandwidth limit it may need longer, so it
+        also has `timeout_s` after each advance.
+        """
         num_chunks = (self.filled - self._requested_offset) // self._chunk_size
-        return math.inf if self.is_complete else self._requested_s + timeout_s * (1 + num_chunks)
+        deadline_s = max(self._requested_s + timeout_s * num_chunks, self.advanced_s) + timeout_s
+        return math.inf if self.is_complete else deadline_s
 
     def to_replica(self) -> GlobalModelReplica:
         """Return the completely received model as the server's copy of the global model."""
