@@ -17,7 +17,7 @@ from functools import lru_cache
 import grpc
 
 from loscar_core.compression.packed import load_kernels
-from loscar_core.errors import LoscarError, MalformedMessageError, StopDeniedError
+from loscar_core.errors import ConnectError, LoscarError, StopDeniedError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, Receipt, StopRun
@@ -159,7 +159,8 @@ class ParameterService:
         done, _ = await asyncio.wait({first_read}, timeout=timeout_s)
         if not done:
             first_read.cancel()
-            self._reject(peer, MalformedMessageError(f"received no Hello message within {timeout_s:g} s"))
+            # The network is a likelier cause than the worker, so the error is one that the worker retries.
+            self._reject(peer, ConnectError(f"the server received no Hello message within {timeout_s:g} s"))
             return
         data = first_read.result()
         while data is not grpc.aio.EOF and not stream.outbox.closing:
@@ -178,8 +179,8 @@ class ParameterService:
                 if message.uses_receipts:
                     stream.outbox.use_receipts(encode_server_message)
             stream.outbox.on_received(len(data))
-            if isinstance(message, Receipt):
-                stream.outbox.on_receipt(message)
+            if isinstance(message, Receipt) and not stream.outbox.on_receipt(message):
+                return  # Otherwise a stuck worker that still confirms heartbeat replies could prolong the final round.
             if isinstance(message, AllReduceChunk) and peer in self.machine.members.by_peer:
                 if self._all_reducer.on_chunk(self.machine.members.by_peer[peer], message, now):
                     self._poll_all_reduces()

@@ -12,12 +12,14 @@ import grpc
 import numpy as np
 import pytest
 from cutting_relay import cutting_relay
-from raw_client import NO_BUFFERS, make_layout
+from raw_client import NO_BUFFERS, make_engine, make_layout
 
 from loscar._sync import retry_policy
+from loscar._sync.allreduce import AllReduce
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConnectError
+from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.selection.selectors import SelectionKind
@@ -119,6 +121,32 @@ def test_worker_gives_up_and_names_the_mtu_if_large_messages_never_arrive(direct
             assert MTU_ADVICE in raised.value.hint
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_all_reduce_that_fits_into_no_stream_fails_after_its_timeout() -> None:
+    async def main() -> None:
+        async with serve(min_workers=1) as (_, port), cutting_relay(port, up=LIMIT) as address:
+            connection = Connection(make_engine("w", 8), ConnectionOptions((address,)), WorkerReport)
+            call = AllReduce(AllReduceChunk(1, "large", SIZE, "float32", 0.5, 1), np.zeros(SIZE, np.float32))
+            connection.start_all_reduce(call)
+            running = asyncio.create_task(connection.run(lambda _: None))
+            with pytest.raises(ConnectError, match="every stream was cut"):
+                await asyncio.wait_for(asyncio.wrap_future(call.future), 60)
+            connection.leave(LeaveReason.FINISHED)
+            await running
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("was_cut", [False, True])
+def test_timeout_of_an_all_reduce_begins_again_only_after_a_single_cut(was_cut: bool) -> None:
+    call = AllReduce(AllReduceChunk(1, "small", 1, "float32", 60.0, 1), np.zeros(1, np.float32))
+    call.next_chunk(4)
+    call.restart(was_cut=was_cut)
+    chunk = call.next_chunk(4)
+    assert chunk is not None
+    assert (chunk.timeout_s < 60.0) == was_cut
 
 
 async def wait_for_model(service: ParameterService) -> None:

@@ -308,6 +308,7 @@ class Session:
             RejectedError: If fewer than `at_least` workers called in time, the label was used before, or the server
                 has too little memory.
             ProtocolError: If the tensors of the other workers have a different size.
+            ConnectError: If a proxy cuts every stream before the tensor has passed, also after the timeout.
             LoscarError: If the session has failed or was closed.
 
         Example:

@@ -16,7 +16,13 @@ from typing import Any
 
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import Receipt
-from loscar_proto.rpc.flow_control import TARGET_QUEUE_DELAY_S, BandwidthLimit, ReceiptSchedule, SendWindow
+from loscar_proto.rpc.flow_control import (
+    MIN_RECEIPT_BYTES,
+    TARGET_QUEUE_DELAY_S,
+    BandwidthLimit,
+    ReceiptSchedule,
+    SendWindow,
+)
 
 MIN_MESSAGE_BYTES = 16 << 10
 MAX_MESSAGE_BYTES = 1 << 20
@@ -119,6 +125,7 @@ class Outbox:
         self._receipts = ReceiptSchedule(self._limit.incoming)
         self._encode_receipt: Callable[[Receipt], bytes] | None = None
         self._paced_until_s = -math.inf
+        self._data_end = 0  # Number of bytes on the stream up to the end of the last message that was not urgent.
         self._window_blocked_s: float | None = None
         self._write_started_s: float | None = None
         self._urgent: deque[bytes] = deque()
@@ -154,11 +161,20 @@ class Outbox:
         if self._receipts.due_s < due_s:
             self._wake.set()
 
-    def on_receipt(self, receipt: Receipt) -> None:
-        """Let more data pass. Raises MalformedMessageError if the receipt does not match what was sent."""
+    def on_receipt(self, receipt: Receipt) -> bool:
+        """Let more data pass.
+
+        Returns:
+            Whether a transfer has advanced. Receipts for heartbeat replies, or for a few bytes each, are no advance.
+
+        Raises:
+            MalformedMessageError: If the receipt does not match what was sent.
+        """
+        earlier_bytes = self.window.acked_bytes
         self.window.on_receipt(receipt, time.monotonic())
         self._window_blocked_s = None
         self._wake.set()
+        return min(receipt.received_bytes, self._data_end) // MIN_RECEIPT_BYTES > earlier_bytes // MIN_RECEIPT_BYTES
 
     def put(self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None) -> None:
         """Queue a message. Does nothing if the outbox is closing.
@@ -262,6 +278,7 @@ class Outbox:
         paid_s = self._limit.outgoing.charge(len(payload), now)
         if is_data:  # Otherwise each heartbeat would put this stream behind all others that share the limit.
             self._paced_until_s = paid_s
+            self._data_end = self.window.sent_bytes
         self._write_started_s = self._clock()
         await write(payload)
         self._write_started_s = None

@@ -27,6 +27,7 @@ AGE_ADVICE = (
 )
 UPLOAD_ADVICE = "a proxy probably limits the size of a request (nginx: client_max_body_size 0)"
 DOWNLOAD_ADVICE = "a proxy or a firewall probably limits the size of a response"
+UPSTREAM_ADVICE = "a proxy gets no reply from the server"
 MTU_ADVICE = (
     "the path probably drops large packets silently: lower the MTU of the tunnel or VPN, for example to 1280 for "
     "WireGuard"
@@ -68,6 +69,8 @@ class CutHistory:
         """Return what the latest cuts have in common and what to change, or None if they show no pattern."""
         cuts = list(self._cuts)
         if sum(cut.stalled for cut in cuts[-NUM_SIMILAR_STALLS:]) == NUM_SIMILAR_STALLS:
+            if not cuts[-1].received_bytes:
+                return f"connections open, but nothing arrives. Either {UPSTREAM_ADVICE}, or {MTU_ADVICE}"
             return f"connections open, but large messages never arrive; {MTU_ADVICE}"
         if len(cuts) < NUM_SIMILAR_CUTS or any(cut.stalled for cut in cuts):
             return None

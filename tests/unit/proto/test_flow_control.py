@@ -166,6 +166,21 @@ def test_full_window_holds_back_data_but_not_heartbeats_or_receipts() -> None:
     asyncio.run(asyncio.wait_for(run(), 30))
 
 
+@pytest.mark.parametrize(
+    ("urgent", "step", "num_advances"), [(False, MIN_RECEIPT_BYTES, 2), (True, MIN_RECEIPT_BYTES, 0), (False, 64, 2)]
+)
+def test_only_receipts_for_much_data_advance_a_transfer(urgent: bool, step: int, num_advances: int) -> None:
+    async def run() -> None:
+        outbox = Outbox()
+        outbox.put(bytes(2 * MIN_RECEIPT_BYTES), urgent=urgent)
+        outbox.close(None)
+        await outbox.write_all(asyncio.Queue[bytes]().put, lambda _: None, lambda: None)
+        counts = range(step, outbox.window.sent_bytes + 1, step)
+        assert sum(outbox.on_receipt(Receipt(count, 0)) for count in counts) == num_advances
+
+    asyncio.run(run())
+
+
 def test_peer_without_receipts_is_not_held_back() -> None:
     async def run() -> None:
         outbox = Outbox()

@@ -104,25 +104,25 @@ def separate_channel(server: Server) -> grpc.Channel:
 
 
 def test_stream_without_hello_is_closed(run: LiveRun) -> None:
-    before = run.count_rejections("MalformedMessageError")
+    before = run.count_rejections("ConnectError")
     with RawStream(run.channel) as stream:
         assert stream.status() == (
-            grpc.StatusCode.INVALID_ARGUMENT,
-            "MalformedMessageError: received no Hello message within 2 s",
+            grpc.StatusCode.UNAVAILABLE,
+            "ConnectError: the server received no Hello message within 2 s",
         )
-    assert run.count_rejections("MalformedMessageError") == before + 1
+    assert run.count_rejections("ConnectError") == before + 1
 
 
 def test_incomplete_hello_times_out(run: LiveRun) -> None:
     """In this Slowloris attack, a message is announced and then arrives byte by byte."""
-    before = run.count_rejections("MalformedMessageError")
+    before = run.count_rejections("ConnectError")
     with Http2(run.server.address) as connection:
         stream = connection.call(TRAIN_METHOD, 1000)
 
         def dribble() -> bool:
             with contextlib.suppress(OSError):
                 connection.send(stream, b"\n")
-            return run.count_rejections("MalformedMessageError") > before
+            return run.count_rejections("ConnectError") > before
 
         wait_until(dribble, "the stream is closed")
 

@@ -9,11 +9,19 @@ from raw_client import make_engine
 
 from loscar._sync import stream_monitor
 from loscar._sync.retry_policy import MAX_BACKOFF_S, QUIET_LOG_INTERVAL_S, RetryPolicy, StreamOutcome
-from loscar_core.errors import ConnectError, ServerLostError
+from loscar_core.errors import ConnectError, ProxyError, ServerLostError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Welcome
 from loscar_proto.rpc.outbox import Outbox
-from loscar_proto.rpc.stream_cuts import AGE_ADVICE, DOWNLOAD_ADVICE, MTU_ADVICE, UPLOAD_ADVICE, CutHistory, StreamCut
+from loscar_proto.rpc.stream_cuts import (
+    AGE_ADVICE,
+    DOWNLOAD_ADVICE,
+    MTU_ADVICE,
+    UPLOAD_ADVICE,
+    UPSTREAM_ADVICE,
+    CutHistory,
+    StreamCut,
+)
 
 
 class Streams:
@@ -99,3 +107,30 @@ def test_stream_that_breaks_after_a_silence_counts_as_stalled(
     clock.monotonic = lambda: silent_s
     monitor.on_closed(Outbox(), is_channel_ready=False)
     assert monitor.outcome(ConnectError("timed out")).cut == StreamCut(silent_s, stalled=stalled)
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_unanswered_large_hello_suggests_the_mtu_only_if_no_hello_has_ever_arrived(
+    has_joined: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(stream_monitor, "time", clock)
+    engine = make_engine("w", 8)
+    if has_joined:
+        engine.on_message(Welcome(b"r" * 16, 1, 0, RunConfig(), 2.0, 15.0, (), -1.0))
+    monitor = stream_monitor.StreamMonitor(engine)
+    outbox = Outbox()
+    outbox.window.on_sent(5000, 0.0)
+    clock.monotonic = lambda: 10.0
+    monitor.on_closed(outbox, is_channel_ready=True)
+    cut = monitor.outcome(ConnectError("the server received no Hello message within 10 s")).cut
+    assert cut == (None if has_joined else StreamCut(10.0, 5000, stalled=True))
+    assert monitor.outcome(ProxyError("HTTP 504")).cut is None
+
+
+@pytest.mark.parametrize("received_bytes", [0, 100])
+def test_stalls_suggest_a_waiting_proxy_only_if_the_server_has_sent_nothing(received_bytes: int) -> None:
+    history = CutHistory()
+    for _ in range(2):
+        history.add(StreamCut(15.0, 5000, received_bytes=received_bytes, stalled=True))
+    assert (UPSTREAM_ADVICE in (history.diagnose() or "")) == (received_bytes == 0)

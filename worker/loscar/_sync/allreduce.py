@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
@@ -11,11 +12,16 @@ import grpc
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import MalformedMessageError, RejectedError
+from loscar_core.errors import ConnectError, MalformedMessageError, RejectedError
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
 from loscar_proto.rpc.errors import from_status
 
 log = logging.getLogger("loscar.worker")
+
+MAX_LATE_ATTEMPTS = 3
+"""Number of streams on which a call is sent after its timeout, if streams are cut again and again."""
+
+MIN_TIMEOUT_S = 1e-6
 
 
 class AllReduce:
@@ -32,12 +38,27 @@ class AllReduce:
     def __init__(self, request: AllReduceChunk, values: NDArray[Any]) -> None:
         self.future: Future[NDArray[Any]] = Future()
         self._request = request
+        self._timeout_s = request.timeout_s
+        self._deadline_s = time.monotonic() + request.timeout_s
+        self._num_late_attempts = 0
         self._values = values
         self._sent = 0
         self._mean = bytearray()
 
-    def restart(self) -> None:
-        """Start again from the first chunk, because the server drops a call when its stream ends."""
+    def restart(self, *, was_cut: bool) -> None:
+        """Start again from the first chunk, because the server drops a call when its stream ends.
+
+        Args:
+            was_cut: Whether the stream before this one was cut too. The timeout then does not begin again, since no
+                stream may last long enough for it.
+        """
+        if was_cut and self._sent:
+            remaining_s = self._deadline_s - time.monotonic()
+            self._request = replace(self._request, timeout_s=max(MIN_TIMEOUT_S, remaining_s))
+            self._num_late_attempts += remaining_s <= 0
+        if self._num_late_attempts > MAX_LATE_ATTEMPTS:
+            error = ConnectError(f"all-reduce {self._request.label!r}: every stream was cut before the result arrived")
+            self.future.set_exception(error.with_hint("send smaller tensors, or remove the proxy's limit on requests"))
         self._sent = 0
         self._mean = bytearray()
 
@@ -62,7 +83,7 @@ class AllReduce:
             self.future.set_exception(MalformedMessageError(f"{name}: the result does not have {request.size} values"))
         elif result.num_workers < request.at_least:
             count = f"{result.num_workers} of at least {request.at_least} workers"
-            self.future.set_exception(RejectedError(f"{name}: only {count} called within {request.timeout_s:g} s"))
+            self.future.set_exception(RejectedError(f"{name}: only {count} called within {self._timeout_s:g} s"))
         else:
             self._mean += result.values
             if len(self._mean) == request.total_bytes:

@@ -23,7 +23,7 @@ from loscar._sync.allreduce import AllReduce
 from loscar._sync.data_assignments import DataCursorTable
 from loscar._sync.event_loop import register_server_address
 from loscar._sync.retry_policy import RetryPolicy
-from loscar._sync.stream_monitor import StreamMonitor
+from loscar._sync.stream_monitor import DEFAULT_HEARTBEAT_S, StreamMonitor
 from loscar_core.errors import (
     AuthenticationError,
     ConnectError,
@@ -85,7 +85,6 @@ R = TypeVar("R")
 
 log = logging.getLogger("loscar.worker")
 
-DEFAULT_HEARTBEAT_S = 2.0
 DEFAULT_LEASE_S = 15.0
 LEAVE_FLUSH_TIMEOUT_S = 5.0
 MIN_WAIT_S = 0.05
@@ -332,7 +331,9 @@ class Connection:
             self.engine.on_disconnect()
             self._deliver(())  # Lets the communicator publish that no round is open.
             if self._all_reduce is not None:
-                self._all_reduce.restart()
+                self._all_reduce.restart(was_cut=self._stream.was_cut)
+                if self._all_reduce.future.done():
+                    self._all_reduce = None
             self.data_cursors.on_disconnect()
             for task in (*tasks, leaving):
                 task.cancel()

@@ -6,11 +6,14 @@ import time
 from dataclasses import replace
 
 from loscar._sync.retry_policy import StreamOutcome
-from loscar_core.errors import ConnectError, LoscarError
+from loscar_core.errors import ConnectError, LoscarError, ProxyError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.rpc.outbox import Outbox
 from loscar_proto.rpc.stream_cuts import StreamCut
+
+DEFAULT_HEARTBEAT_S = 2.0
+"""Interval between heartbeats until a server has announced its own."""
 
 MIN_IDLE_STREAM_S = 0.5
 """Age from which a stream with nothing to do counts as working. Otherwise reconnecting could become a busy loop."""
@@ -79,17 +82,15 @@ class StreamMonitor:
         now = time.monotonic()
         age_s = now - self._opened_s
         welcome = self._engine.welcome
-        if (
-            self._accepted
-            and welcome is not None
-            and now > self._last_message_s + SILENT_HEARTBEATS * welcome.heartbeat_s
-        ):
+        heartbeat_s = DEFAULT_HEARTBEAT_S if welcome is None else welcome.heartbeat_s
+        if now > self._last_message_s + SILENT_HEARTBEATS * heartbeat_s:
             self.on_silence()
         is_idle = self._idle_s > 0 and not (self._is_transferring or self.fell_silent)
         self._ended_idle = is_idle and age_s >= MIN_IDLE_STREAM_S
         window = outbox.window
         lost_large_hello = is_channel_ready and self.fell_silent and window.sent_bytes > MIN_MTU_BYTES
-        if self._accepted or lost_large_hello:
+        # If an earlier hello has arrived, the likelier cause is a stuck server behind a proxy.
+        if self._accepted or (lost_large_hello and welcome is None):
             self._cut = StreamCut(age_s, window.sent_bytes, window.acked_bytes, outbox.received_bytes)
 
     def outcome(self, cause: LoscarError) -> StreamOutcome:
@@ -97,7 +98,8 @@ class StreamMonitor:
         has_advanced = self._engine.transfers.num_advances > self._num_advances
         # A server that sends its workers away, for example until it has a quorum, is working too.
         made_progress = has_advanced or self._ended_idle or self._was_dismissed
+        was_refused = isinstance(cause, ProxyError) and not self._accepted
         cut = None
-        if self._cut is not None and isinstance(cause, ConnectError) and not self._was_dismissed:
+        if self._cut is not None and isinstance(cause, ConnectError) and not (self._was_dismissed or was_refused):
             cut = replace(self._cut, stalled=self.fell_silent and not made_progress)
         return StreamOutcome(self._accepted, made_progress, self._idle_s, cut)
