@@ -29,6 +29,10 @@ MAX_MESSAGE_BYTES = 1 << 20
 MAX_MESSAGE_DURATION_S = 0.25
 """Target upper bound on the time to send one message, and thus on how long a heartbeat waits behind it."""
 
+LARGE_MESSAGE_BYTES = 256 << 10
+MAX_LARGE_MESSAGE_DURATION_S = 0.1
+"""That bound for large messages, which must arrive within a lease even if the link becomes a hundred times slower."""
+
 MAX_URGENT_MESSAGES = 64
 """Maximum number of queued heartbeats or heartbeat replies. The oldest is dropped first."""
 
@@ -79,10 +83,16 @@ class RateMeter:
 
     def max_message_bytes(self, default: int) -> int:
         """Return the message size that suits the measured throughput, or `default` if there is no measurement yet."""
-        size = default if self.bytes_per_s is None else self.bytes_per_s * MAX_MESSAGE_DURATION_S
+        size = default if self.bytes_per_s is None else _message_bytes_at(self.bytes_per_s)
         if self.window is not None:
-            size = min(size, self.window.size * MAX_MESSAGE_DURATION_S / TARGET_QUEUE_DELAY_S)
+            size = min(size, _message_bytes_at(self.window.size / TARGET_QUEUE_DELAY_S))
         return max(min(default, MIN_MESSAGE_BYTES), min(MAX_MESSAGE_BYTES, int(size)))
+
+
+def _message_bytes_at(bytes_per_s: float) -> float:
+    """Return the largest message size that keeps to the bounds on a message's duration."""
+    large_bytes = max(LARGE_MESSAGE_BYTES, bytes_per_s * MAX_LARGE_MESSAGE_DURATION_S)
+    return min(large_bytes, bytes_per_s * MAX_MESSAGE_DURATION_S)
 
 
 class LazyMessage:

@@ -6,6 +6,8 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
+import pytest
+
 from loscar_core.errors import MalformedMessageError
 from loscar_proto.rpc.outbox import (
     MAX_BATCH_BYTES,
@@ -219,3 +221,11 @@ def test_urgent_message_is_batched_with_small_messages_in_order() -> None:
         outbox.put(b"b")
 
     assert _written(fill) == [b"!+a+b"]
+
+
+@pytest.mark.parametrize("mbit", [25, 50, 1000])
+def test_message_arrives_within_a_lease_if_the_link_becomes_a_hundred_times_slower(mbit: float) -> None:
+    bytes_per_s = int(mbit * 125_000)
+    meter = RateMeter()
+    meter.record(bytes_per_s, 1.0)
+    assert meter.max_message_bytes(MAX_MESSAGE_BYTES) / (bytes_per_s / 100) < 15
