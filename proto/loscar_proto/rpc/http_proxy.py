@@ -10,6 +10,7 @@ import contextlib
 import http.client
 import ipaddress
 import os
+import re
 import socket
 from base64 import b64encode
 from dataclasses import dataclass, field
@@ -57,9 +58,11 @@ class HttpProxy:
         """Parse [http://][USER:PASSWORD@]HOST[:PORT]. Raises `ConfigError`, which never quotes the password."""
         with contextlib.suppress(ValueError):
             parts = urlsplit(url if "://" in url else f"http://{url}")
-            if parts.scheme == "http" and parts.hostname and "@" not in parts.path + parts.query + parts.fragment:
+            host = parts.hostname or ""
+            is_host_valid = re.fullmatch(r"[\w.:%-]+", host) is not None
+            if parts.scheme == "http" and is_host_valid and "@" not in parts.path + parts.query + parts.fragment:
                 credentials = unquote(f"{parts.username}:{parts.password or ''}") if parts.username else ""
-                return cls(parts.hostname.encode("idna").decode(), parts.port or http.client.HTTP_PORT, credentials)
+                return cls(host.encode("idna").decode(), parts.port or http.client.HTTP_PORT, credentials)
         raise ConfigError("grpc_proxy must have the form http://[USER:PASSWORD@]HOST:PORT").with_hint(
             "percent-encode special characters in the password; HTTPS and SOCKS proxies are not supported"
         )

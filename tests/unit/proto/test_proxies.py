@@ -172,7 +172,9 @@ def test_no_proxy_selects_direct_connections(
     assert find_proxy(address) == (None if is_direct else HttpProxy("proxy", 3128))
 
 
-@pytest.mark.parametrize("url", ["socks5://a:secret@p:1", "http://a:secret@p:x", "http://a:1/secret@p:1", "http://"])
+@pytest.mark.parametrize(
+    "url", ["socks5://a:secret@p:1", "http://a:secret@p:x", "http://a:1/secret@p:1", "http://", "a b:1"]
+)
 def test_malformed_proxy_url_is_rejected_without_its_password(url: str) -> None:
     with pytest.raises(ConfigError, match="grpc_proxy must have the form") as raised:
         HttpProxy.parse(url)
