@@ -92,6 +92,15 @@ def test_moderately_slow_worker_becomes_a_straggler_only_if_it_is_limited(is_lim
     assert server.member(2).state is state
 
 
+def test_limited_worker_with_a_long_latency_delays_only_one_round() -> None:
+    server = ScriptedServer(config={"local_steps": None}).start(1, 2)
+    server.member(2).hello = replace(server.member(2).hello, is_bandwidth_limited=True)
+    server.contribute(1)
+    server.tick(server.now + 30)
+    server.contribute(2)
+    assert server.member(2).state is MemberState.STRAGGLER
+
+
 def test_run_logs_its_traffic_per_day_at_the_start_and_after_changes() -> None:
     server = ScriptedServer(num_parameters=1000, config={"wire_dtype": WireDtype.FLOAT32}).start(1, 2)
 

@@ -38,6 +38,7 @@ from loscar_core.server.rounds.barrier import (
 from loscar_core.server.rounds.straggler_aggregator import (
     StragglerAggregator,
     find_straggler,
+    is_slowed_by_its_limit,
     straggler_unsupported_reason,
 )
 from loscar_core.server.rounds.straggler_table import StragglerTable
@@ -520,7 +521,8 @@ class Training(PhaseHandler):
         previous_digest, roster = replica.digest, self.members.roster
         aggregator.commit(server.terms.current, self.now)
         self.quorum.on_commit(set.union(*(accumulator.contributors(bucket.index) for bucket in accumulator.buckets)))
-        slow = find_straggler(aggregator) if aggregator.late_members or aggregator.tuner.is_due(self.now) else None
+        is_urgent = aggregator.late_members or any(map(is_slowed_by_its_limit, self.members.active()))
+        slow = find_straggler(aggregator) if is_urgent or aggregator.tuner.is_due(self.now) else None
         if plan.kind is RoundKind.FINAL:
             self._lost_progress.on_final_round(accumulator)
         if (change := aggregator.autotune(self.now)) is not None:

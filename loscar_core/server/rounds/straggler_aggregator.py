@@ -47,6 +47,9 @@ LIMITED_STRAGGLER_DELAY_FACTOR = 0.1
 MIN_LATENCY_SAMPLES = 4
 """Minimum number of updates before a worker can count as a straggler, since the first may be slow for other reasons."""
 
+LIMITED_STRAGGLER_LATENCY_S = 5.0
+"""Latency from which one update suffices for a worker with a bandwidth limit, which is then the likely cause."""
+
 RETURN_TO_SYNC_LATENCY_MARGIN = 2.0
 """A straggler returns to the synchronous rounds only if this multiple of its latency would not delay them."""
 
@@ -67,6 +70,11 @@ def straggler_unsupported_reason(aggregator: SyncAggregator) -> str | None:
     if config.selection in TOP_K_SELECTIONS:
         return "top-k rounds cover only the coordinates that their own workers select"
     return None
+
+
+def is_slowed_by_its_limit(member: Member) -> bool:
+    """Return whether a worker has a bandwidth limit, and so long a latency that the server must react at once."""
+    return member.hello.is_bandwidth_limited and member.stats.recent_latency_s >= LIMITED_STRAGGLER_LATENCY_S
 
 
 def find_straggler(aggregator: SyncAggregator) -> Member | None:
@@ -93,7 +101,7 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
             min(num_samples, slowest.stats.num_latency_samples),
         )
     costly = _is_costly(aggregator, slowest, latency_s, members)
-    return slowest if costly and num_samples >= MIN_LATENCY_SAMPLES else None
+    return slowest if costly and (num_samples >= MIN_LATENCY_SAMPLES or is_slowed_by_its_limit(slowest)) else None
 
 
 def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Sequence[Member]) -> bool:
