@@ -16,6 +16,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_to_pb, position_to_pb
+from loscar_proto.rpc.outbox import MAX_LARGE_MESSAGE_DURATION_S
 from loscar_server.admission import AdmissionInterceptor, Context
 from loscar_server.nonblocking_model_copy import CopyAllocator, copy_state
 
@@ -124,10 +125,13 @@ class ModelDownloads:
         size = replica.vector.size + replica.buffers.size
         sender = download.sender = asyncio.current_task()
         download.ended_s = math.inf
+        # Streams take turns under a bandwidth limit, so larger chunks than the workers' would displace the rounds.
+        limit = self._admission.bandwidth.bytes_per_s or math.inf
+        max_count = int(min(MAX_CHUNK_VALUES, limit * MAX_LARGE_MESSAGE_DURATION_S / 4))
         try:
             start = offset
             while start < size:
-                count = min(MAX_CHUNK_VALUES, max(MIN_CHUNK_VALUES, (start - offset) // MIN_MESSAGES_PER_STREAM))
+                count = max(MIN_CHUNK_VALUES, min(max_count, (start - offset) // MIN_MESSAGES_PER_STREAM))
                 payload = replica.snapshot_values(None, start, min(size, start + count)).tobytes()
                 chunk = pb.ModelChunk(total=size, offset=start, values=payload)
                 if start == 0:

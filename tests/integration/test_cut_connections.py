@@ -261,3 +261,15 @@ def test_fetch_keeps_its_stream_while_growing_chunks_arrive(monkeypatch: pytest.
 
     asyncio.run(main())
     assert num_calls == 1
+
+
+def test_chunks_of_a_download_stay_small_under_a_low_limit_of_the_server() -> None:
+    async def main() -> None:
+        async with serve(rounds=1, min_workers=1) as (service, port):
+            await run_worker(f"127.0.0.1:{port}", 0)
+            service.admission.bandwidth.bytes_per_s = 100_000  # The buckets stay unlimited, so that nothing waits.
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+                sizes = [len(chunk) async for chunk in channel.unary_stream(FETCH_MODEL_METHOD)(b"")]
+            assert max(sizes) < 20_000
+
+    asyncio.run(main())
