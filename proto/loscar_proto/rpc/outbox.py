@@ -205,7 +205,7 @@ class Outbox:
         self.queued_bytes += len(payload)
         self._wake.set()
 
-    def discard_through_round(self, round_: int) -> None:
+    def discard_through_round(self, round_: float) -> None:
         """Drop the queued messages of all rounds up to `round_`, so that they do not delay the next round."""
         kept = deque(item for item in self._data if item[0] is None or item[0] > round_)
         if len(kept) < len(self._data):
@@ -213,9 +213,15 @@ class Outbox:
             self._data = kept
 
     def close(self, error: LoscarError | None) -> None:
-        """Stop accepting messages. Queued messages are dropped if `error` is given, and still sent otherwise."""
+        """Stop accepting messages. Queued messages are dropped if `error` is given, and still sent otherwise.
+
+        The messages of rounds are also dropped if the window or the limit is holding them back. They would exceed the
+        limit, or delay the last message until the stream is canceled.
+        """
         if self.closing:
             return
+        if not self._may_send_data():
+            self.discard_through_round(math.inf)
         self.closing = True
         self.error = error
         if error is not None:

@@ -181,6 +181,17 @@ def test_only_receipts_for_much_data_advance_a_transfer(urgent: bool, step: int,
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("is_full", [False, True])
+def test_closing_drops_a_contribution_only_if_the_window_holds_it_back(is_full: bool) -> None:
+    outbox = Outbox()
+    outbox.use_receipts(encode_worker_message)
+    outbox.window.on_sent(MIN_WINDOW_BYTES if is_full else 1, 0.0)
+    outbox.put(bytes(1000), round_=7)
+    outbox.put(b"leave")
+    outbox.close(None)
+    assert outbox.queued_bytes == (5 if is_full else 1005)
+
+
 def test_peer_without_receipts_is_not_held_back() -> None:
     async def run() -> None:
         outbox = Outbox()
