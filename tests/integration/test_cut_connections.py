@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import socket
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import grpc
 import numpy as np
+import psutil
 import pytest
 from cutting_relay import cutting_relay
 from raw_client import NO_BUFFERS, make_engine, make_layout
@@ -271,5 +274,21 @@ def test_chunks_of_a_download_stay_small_under_a_low_limit_of_the_server() -> No
             async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
                 sizes = [len(chunk) async for chunk in channel.unary_stream(FETCH_MODEL_METHOD)(b"")]
             assert max(sizes) < 20_000
+
+    asyncio.run(main())
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="only Linux has this timeout")
+def test_system_does_not_break_the_connection_of_a_worker_while_a_tunnel_is_full() -> None:
+    async def main() -> None:
+        async with serve(min_workers=1) as (service, port):
+            worker = asyncio.create_task(run_worker(f"127.0.0.1:{port}", 0))
+            await wait_for_model(service)
+            fds = [each.fd for each in psutil.Process().net_connections() if each.raddr and each.raddr.port == port]
+            with socket.socket(fileno=os.dup(fds[0])) as client:
+                timeout_ms = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+            worker.cancel()
+            await asyncio.gather(worker, return_exceptions=True)
+            assert timeout_ms >= 600_000
 
     asyncio.run(main())

@@ -80,6 +80,13 @@ CLIENT_OPTIONS: GrpcOptions = [
     NO_PROXY_OPTION,
 ]
 
+HEARTBEAT_CLIENT_OVERRIDES: GrpcOptions = [("grpc.keepalive_timeout_ms", 600_000)]
+"""Options of a client whose heartbeats detect a dead server.
+
+gRPC also uses this timeout as TCP_USER_TIMEOUT. Linux then breaks a connection whose peer reads nothing for so long,
+as a tunnel with full buffers does, even while data arrives from it.
+"""
+
 SERVER_OPTIONS: GrpcOptions = [
     *_COMMON_OPTIONS,
     ("grpc.keepalive_time_ms", 60_000),
@@ -99,7 +106,7 @@ ChannelAndMetadata = tuple[grpc.aio.Channel, list[tuple[str, str]]]
 """A channel to a server, and the metadata to send with every call on it."""
 
 
-async def connect(target: str, security: ClientSecurity) -> ChannelAndMetadata:
+async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool = False) -> ChannelAndMetadata:
     """Open a channel to a server, and return it with the metadata that authenticates calls.
 
     For a join URL, the server's certificate is first fetched and compared with the URL's fingerprint. The channel then
@@ -108,6 +115,7 @@ async def connect(target: str, security: ClientSecurity) -> ChannelAndMetadata:
     Args:
         target: HOST:PORT or a `JoinUrl`.
         security: Token and TLS settings; ignored for a join URL.
+        has_heartbeats: Whether the caller detects a dead server by itself.
 
     Raises:
         ConfigError: A credential file is unreadable, the token would be sent unencrypted, or `grpc_proxy` is
@@ -116,10 +124,15 @@ async def connect(target: str, security: ClientSecurity) -> ChannelAndMetadata:
         JoinUrlError: Every address of the join URL leads to a different server.
     """
     if not isinstance(target, JoinUrl):
-        return _open_channel(target, security), call_metadata(security)
+        return _open_channel(target, security, _client_options(target, has_heartbeats=has_heartbeats)), call_metadata(
+            security
+        )
     address, certificate = await _find_server(target)
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
-    options = [*_client_options(address), ("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME)]
+    options = [
+        *_client_options(address, has_heartbeats=has_heartbeats),
+        ("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME),
+    ]
     return grpc.aio.secure_channel(address, credentials, options=options), call_metadata(ClientSecurity(target.token))
 
 
@@ -189,17 +202,19 @@ async def _fetch_certificate(address: str) -> bytes:
     return certificate
 
 
-def _client_options(address: str) -> GrpcOptions:
+def _client_options(address: str, *, has_heartbeats: bool) -> GrpcOptions:
     """Return the options of a channel to HOST:PORT, which name its HTTP proxy if it has one."""
-    proxy = find_proxy(address)
-    if proxy is None:
-        return CLIENT_OPTIONS
-    return [*(option for option in CLIENT_OPTIONS if option != NO_PROXY_OPTION), ("grpc.http_proxy", proxy.url)]
+    options = dict(CLIENT_OPTIONS)
+    if has_heartbeats:
+        options.update(HEARTBEAT_CLIENT_OVERRIDES)
+    if (proxy := find_proxy(address)) is not None:
+        del options[NO_PROXY_OPTION[0]]
+        options["grpc.http_proxy"] = proxy.url
+    return list(options.items())
 
 
-def _open_channel(target: str, security: ClientSecurity) -> grpc.aio.Channel:
+def _open_channel(target: str, security: ClientSecurity, options: GrpcOptions) -> grpc.aio.Channel:
     check_client_security(target, security)
-    options = _client_options(target)
     if security.ca is None:
         return grpc.aio.insecure_channel(target, options=options)
     key = certificate = None

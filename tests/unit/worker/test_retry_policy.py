@@ -97,7 +97,7 @@ def test_diagnosis_names_only_the_setting_that_matches_the_cuts(cuts: list[Strea
 def test_stream_that_breaks_after_a_silence_counts_as_stalled(
     silent_s: float, stalled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Linux breaks a connection whose packets are dropped after 10 s, which is before the lease expires."""
+    """A relay may break a connection whose packets are dropped before the lease expires."""
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(stream_monitor, "time", clock)
     engine = make_engine("w", 8)

@@ -351,7 +351,7 @@ class Connection:
         async def probe_and_connect() -> ChannelAndMetadata:
             must_probe = self.engine.has_never_contributed and len(self.servers) > 1
             self.engine.set_position_of_other_servers(await self._probe_other_servers(target) if must_probe else None)
-            return await connect(target, self._security)
+            return await connect(target, self._security, has_heartbeats=True)
 
         connecting = asyncio.create_task(probe_and_connect(), name="connect")
         leaving = asyncio.create_task(self._leaving.wait(), name="leaving")

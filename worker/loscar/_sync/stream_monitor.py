@@ -21,7 +21,8 @@ MIN_IDLE_STREAM_S = 0.5
 SILENT_HEARTBEATS = 3
 """Number of heartbeat intervals without a message after which a stream that breaks counts as silent.
 
-The operating system may give up a connection on which nothing gets through before the lease expires.
+A relay may give up a connection on which nothing gets through before the lease expires, and so does a server that
+receives no hello.
 """
 
 MIN_MTU_BYTES = 1200
