@@ -96,7 +96,7 @@ def test_who_comes_back() -> None:
     assert rows["`Goodbye.reason`"] == {reason.value for reason in RECONNECT_REASONS}
     always, joined = rows["status whose details begin with"], rows["the same, if the worker has been a member"]
     # No server ends a member's stream with these.
-    away = {"ConnectError", "ServerLostError", "ModelUnavailableError", "RunFinishedError", "StopDeniedError"}
+    away = {"ServerLostError", "ModelUnavailableError", "RunFinishedError", "StopDeniedError"}
     away.add("ProxyError")  # Only clients raise it.
     assert {e.__name__ for e in all_errors() if may_retry(e(""))} - away == always
     assert {e.__name__ for e in all_errors() if may_retry(e(""), has_joined=True)} - away - always == joined

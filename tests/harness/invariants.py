@@ -223,7 +223,10 @@ class InvariantChecker:
         if current is None or server.phase is not ServerPhase.RUNNING:
             return math.inf
         assert server.aggregator is not None
-        deadline = max(observed.since, server.aggregator.pause_end_s) + server.limits.round_timeout_s
+        since = max(observed.since, server.aggregator.pause_end_s)
+        if current.plan.kind is RoundKind.FINAL:  # Its timeout begins again whenever a transfer advances.
+            since = max([since, *(member.stats.last_transfer_s for member in server.members.workers())])
+        deadline = since + server.limits.round_timeout_s
         if self.now <= deadline:
             return deadline
         expected = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]

@@ -194,7 +194,11 @@ def disable_deadlines(patch: Patch) -> None:
 def disable_recovery(patch: Patch) -> None:
     """Make workers hide their replicas from a restarted server."""
     hello = WorkerStateMachine.make_hello
-    patch.setattr(WorkerStateMachine, "make_hello", lambda self: replace(hello(self), position=Position(), digest=0))
+    patch.setattr(
+        WorkerStateMachine,
+        "make_hello",
+        lambda self, **options: replace(hello(self, **options), position=Position(), digest=0),
+    )
 
 
 def disable_final_round(patch: Patch) -> None:
