@@ -8,6 +8,7 @@ import os
 import socket
 import time
 from collections.abc import AsyncIterator, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -31,6 +32,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import layout_to_pb
 from loscar_proto.rpc import admin_client, stream_cuts
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
@@ -292,3 +294,23 @@ def test_system_does_not_break_the_connection_of_a_worker_while_a_tunnel_is_full
             assert timeout_ms >= 600_000
 
     asyncio.run(main())
+
+
+def test_fetch_from_a_stuck_server_fails_soon_after_the_last_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(admin_client, "time", clock)
+    monkeypatch.setattr(admin_client, "RESUME_INTERVAL_S", 0.0)
+    layout = layout_to_pb(make_layout(SIZE))
+
+    async def fall_silent(_: AdminClient, download: Any) -> None:
+        if download.model is None:
+            download.add(pb.ModelChunk(layout=layout, total=SIZE, values=bytes(1 << 14)))
+        end_s = clock.monotonic() + admin_client.CHUNK_TIMEOUT_S
+        clock.monotonic = lambda: end_s
+        raise ConnectError("no message from the server")
+
+    monkeypatch.setattr(AdminClient, "_continue_download", fall_silent)
+    with pytest.raises(ConnectError, match="made no progress") as raised:
+        asyncio.run(AdminClient("127.0.0.1:1", ClientSecurity()).fetch_model())
+    assert clock.monotonic() == 2 * admin_client.CHUNK_TIMEOUT_S
+    assert MTU_ADVICE not in raised.value.hint

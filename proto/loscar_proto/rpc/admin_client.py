@@ -61,6 +61,7 @@ class _ModelDownload:
         model: The model that the values are written to, or None before the first chunk.
         filled: Number of values that have arrived.
         received_bytes: Payload bytes of all calls.
+        received_s: Monotonic time at which the last chunk arrived.
     """
 
     def __init__(self) -> None:
@@ -68,6 +69,7 @@ class _ModelDownload:
         self.model: FetchedModel | None = None
         self.filled = 0
         self.received_bytes = 0
+        self.received_s = 0.0
         self._values = np.empty(0, np.float32)
 
     def add(self, chunk: pb.ModelChunk) -> None:
@@ -87,6 +89,7 @@ class _ModelDownload:
         self._values[self.filled : self.filled + values.size] = values
         self.filled += values.size
         self.received_bytes += values.nbytes
+        self.received_s = time.monotonic()
 
     @property
     def is_complete(self) -> bool:
@@ -156,13 +159,12 @@ class AdminClient:
                 await self.close()  # The connection may be dead.
                 now = time.monotonic()
                 received = download.received_bytes - old_bytes
-                stalled = not received and now - started_s >= CHUNK_TIMEOUT_S
-                if received or stalled:
-                    cuts.add(StreamCut(now - started_s, received_bytes=received, stalled=stalled))
+                if received:  # Silence does not suggest a small MTU here, since a large chunk has arrived before.
+                    cuts.add(StreamCut(now - started_s, received_bytes=received))
                 if advice is None and (advice := cuts.diagnose()) is not None:
                     log.warning("%s", advice)
                 if download.filled > old_filled:
-                    advanced_s = now
+                    advanced_s = download.received_s
                     continue
                 if now >= advanced_s + RESUME_TIMEOUT_S:
                     failure = ConnectError(f"the download made no progress for {RESUME_TIMEOUT_S:g} s: {error}")
