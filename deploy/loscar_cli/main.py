@@ -70,7 +70,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             argv = expand_config_file(argv)
             args = build_parser(argv[0] if argv else "").parse_args(argv)
         log_format.configure(args.log_level, getattr(args, "log_format", "text") or log_format.default_format())
-        if argv[0] in UNIX_COMMANDS:
+        if argv and argv[0] in UNIX_COMMANDS:
             require_unix(f"`loscar {argv[0]}`")
         if args.exit_with_parent:
             from loscar_cli.launch.processes import exit_with_parent

@@ -191,7 +191,7 @@ def test_token_stays_out_of_command_lines_and_logs(
     assert "the token is empty" in error_output("--token", "")
     file.write_text("\n")
     assert "the token is empty" in error_output("--token-file", str(file))
-    file.write_bytes(b"\xff\xfe")
+    file.write_bytes(b"\xff\xff")
     assert "not text" in error_output("--token-file", str(file))
 
 
