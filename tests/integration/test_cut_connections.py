@@ -16,6 +16,8 @@ import numpy as np
 import psutil
 import pytest
 from cutting_relay import cutting_relay
+from paths import HARNESS
+from processes import Processes
 from raw_client import NO_BUFFERS, make_engine, make_layout
 
 from loscar._sync import retry_policy
@@ -291,7 +293,7 @@ def test_system_does_not_break_the_connection_of_a_worker_while_a_tunnel_is_full
                 timeout_ms = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
             worker.cancel()
             await asyncio.gather(worker, return_exceptions=True)
-            assert timeout_ms >= 600_000
+            assert timeout_ms >= 60_000
 
     asyncio.run(main())
 
@@ -314,3 +316,35 @@ def test_fetch_from_a_stuck_server_fails_soon_after_the_last_chunk(monkeypatch: 
         asyncio.run(AdminClient("127.0.0.1:1", ClientSecurity()).fetch_model())
     assert clock.monotonic() == 2 * admin_client.CHUNK_TIMEOUT_S
     assert MTU_ADVICE not in raised.value.hint
+
+
+RECONNECTING_WORKER = """
+import asyncio, threading
+from raw_client import make_engine
+from loscar._sync.connection import Connection, ConnectionOptions
+from loscar_core.protocol.messages import LeaveReason, WorkerReport
+
+started = []
+start = threading.Thread.start
+threading.Thread.start = lambda self: (started.append(self.name), start(self))
+
+class Counting(Connection):
+    attempts = 0
+
+    async def _connect(self, target):
+        self.attempts += 1
+        if self.attempts == 3:
+            print("pollers:", sum(not name.startswith("asyncio") for name in started))
+            self.leave(LeaveReason.FINISHED)
+        return await super()._connect(target)
+
+asyncio.run(Counting(make_engine("w", 8), ConnectionOptions(("127.0.0.1:1",)), WorkerReport).run(lambda _: None))
+"""
+
+
+@pytest.mark.slow
+def test_grpc_does_not_shut_down_between_two_attempts(processes: Processes) -> None:
+    """Its shutdown joins the poller thread, which waits for any write that is stuck on an abandoned connection."""
+    worker = processes.python("-c", RECONNECTING_WORKER, cwd=HARNESS)
+    assert worker.wait() == 0, worker.err
+    assert "pollers: 1" in worker.out

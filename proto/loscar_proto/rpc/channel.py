@@ -80,11 +80,12 @@ CLIENT_OPTIONS: GrpcOptions = [
     NO_PROXY_OPTION,
 ]
 
-HEARTBEAT_CLIENT_OVERRIDES: GrpcOptions = [("grpc.keepalive_timeout_ms", 600_000)]
+HEARTBEAT_CLIENT_OVERRIDES: GrpcOptions = [("grpc.keepalive_timeout_ms", 60_000)]
 """Options of a client whose heartbeats detect a dead server.
 
 gRPC also uses this timeout as TCP_USER_TIMEOUT. Linux then breaks a connection whose peer reads nothing for so long,
-as a tunnel with full buffers does, even while data arrives from it.
+as a tunnel with full buffers does, even while data arrives from it. The timeout is not longer, because it also ends a
+write that is stuck on an abandoned connection, which delays gRPC's shutdown.
 """
 
 SERVER_OPTIONS: GrpcOptions = [

@@ -249,6 +249,14 @@ class Connection:
             LoscarError: If the server rejected this worker permanently.
         """
         self._deliver = deliver
+        # gRPC shuts down with its last channel, and blocks this thread until writes on dead connections time out.
+        grpc.aio.init_grpc_aio()
+        try:
+            await self._run_streams()
+        finally:
+            grpc.aio.shutdown_grpc_aio()
+
+    async def _run_streams(self) -> None:
         retry = self._retry
         retry.restart()
         attempt = 0
