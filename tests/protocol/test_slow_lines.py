@@ -101,6 +101,19 @@ def test_limited_worker_with_a_long_latency_delays_only_one_round() -> None:
     assert server.member(2).state is MemberState.STRAGGLER
 
 
+def test_worker_that_returns_within_a_round_counts_once_in_the_mean() -> None:
+    """Otherwise the updates of a straggler, whose rounds open at any time, would get too little weight."""
+    server = ScriptedServer().start(1, 2)
+    server.drop(1)
+    server.hello(3, "w1", was_cut=True)
+    while server.member(3).replication.transfer is not None:
+        server.drained(3)
+    server.ready(3)
+    assert server.member(3).state is MemberState.ACTIVE
+    assert server.machine.aggregator is not None
+    assert server.machine.aggregator.workers_counted_in_mean() == ["w1", "w2"]
+
+
 def test_run_logs_its_traffic_per_day_at_the_start_and_after_changes() -> None:
     server = ScriptedServer(num_parameters=1000, config={"wire_dtype": WireDtype.FLOAT32}).start(1, 2)
 

@@ -93,11 +93,16 @@ class DisconnectedWorkers:
         absence = self._absences.get(worker_id)
         return "a worker of the last server" if absence is None or not absence.name else absence.name
 
-    def names_counted_in_mean(self, state: GlobalModelReplica) -> list[str]:
-        """Return the names of the disconnected workers that still count in the divisor of the next round's mean."""
-        rounds = {absence.round for absence in self._absences.values()}
+    def names_counted_in_mean(self, state: GlobalModelReplica, present: Collection[Member]) -> list[str]:
+        """Return the names of the disconnected workers that still count in the divisor of the next round's mean.
+
+        The members in `present` are omitted, since a worker that has returned stays recorded until a round opens.
+        """
+        returned = {worker_id for member in present for worker_id in self.matching_worker_ids(member)}
+        absences = [absence for worker_id, absence in self._absences.items() if worker_id not in returned]
+        rounds = {absence.round for absence in absences}
         recent = {round_ for round_ in rounds if not _has_covered_model(state, round_)}
-        return [absence.name for absence in self._absences.values() if absence.round in recent]
+        return [absence.name for absence in absences if absence.round in recent]
 
     def names_by_worker(self) -> dict[bytes, str]:
         """Return the known names of the disconnected workers, by worker ID."""

@@ -393,9 +393,8 @@ class SyncAggregator(Aggregator):
             for member in self.members.workers()
             if member.straggler_aggregator is not None and member.is_contributing
         ]
-        return [
-            member.name for member in (*self.members.active(), *stragglers)
-        ] + self.disconnected.names_counted_in_mean(self.replica)
+        present = [*self.members.active(), *stragglers]
+        return [member.name for member in present] + self.disconnected.names_counted_in_mean(self.replica, present)
 
     def values_with_error_feedback(self, indexer: Indexer) -> Floats:
         """Return the global model plus the error-feedback residual at the given coordinates, as a new array."""
