@@ -223,9 +223,9 @@ def forget_stop_request(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Send a stop request only to the current server instead of repeating it after a reconnect."""
     hello = WorkerStateMachine.make_hello
 
-    def forget(self: WorkerStateMachine) -> Hello:
+    def forget(self: WorkerStateMachine, **options: bool) -> Hello:
         self._run.stop_request = None
-        return hello(self)
+        return hello(self, **options)
 
     patch.setattr(WorkerStateMachine, "make_hello", forget)
     return RandomSchedule(cut=0.01, kill=0.002, worker_requests_stop=True)
