@@ -27,12 +27,14 @@ class ServerObservations:
 
     Attributes:
         open: The server's open round.
-        since: Time at which that round was first seen open.
+        since: Time at which that round was first seen open, or at which a final round last received a bucket.
+        num_received: Number of buckets that the final round had received by then, from all workers together.
         missed: Number of consecutive rounds that did not include the member, by connected peer.
     """
 
     open: RoundAccumulator | None = None
     since: float = 0.0
+    num_received: int = 0
     missed: dict[int, int] = field(default_factory=dict)
 
 
@@ -217,16 +219,17 @@ class InvariantChecker:
         assert not catching_up, f"rounds wait for {catching_up}, which are still catching up"
         observed, current = self._observations_of(server), server.current_round
         if observed.open is not current:
-            observed.open, observed.since = current, self.now
+            observed.open, observed.since, observed.num_received = current, self.now, 0
         due = server.next_wakeup()
         assert due is None or due > self.now, f"the server sleeps through {due}: it is {self.now}"
         if current is None or server.phase is not ServerPhase.RUNNING:
             return math.inf
         assert server.aggregator is not None
-        since = max(observed.since, server.aggregator.pause_end_s)
-        if current.plan.kind is RoundKind.FINAL:  # Its timeout begins again whenever a transfer advances.
-            since = max([since, *(member.stats.last_transfer_s for member in server.members.workers())])
-        deadline = since + server.limits.round_timeout_s
+        if current.plan.kind is RoundKind.FINAL:  # Its timeout begins again with each bucket that arrives.
+            num_received = sum(len(current.contributors(bucket.index)) for bucket in current.buckets)
+            if num_received > observed.num_received:
+                observed.since, observed.num_received = self.now, num_received
+        deadline = max(observed.since, server.aggregator.pause_end_s) + server.limits.round_timeout_s
         if self.now <= deadline:
             return deadline
         expected = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]
