@@ -114,6 +114,15 @@ def test_worker_that_returns_within_a_round_counts_once_in_the_mean() -> None:
     assert server.machine.aggregator.workers_counted_in_mean() == ["w1", "w2"]
 
 
+def test_new_straggler_that_the_previous_server_knew_counts_once_in_the_mean() -> None:
+    server = ScriptedServer().start(1)
+    server.hello(2)
+    aggregator = server.machine.aggregator
+    assert aggregator is not None
+    aggregator.disconnected.add(server.member(2).worker_id, "", server.round, server.now)
+    assert aggregator.workers_counted_in_mean([server.member(2)]) == ["w1", "w2"]
+
+
 def test_run_logs_its_traffic_per_day_at_the_start_and_after_changes() -> None:
     server = ScriptedServer(num_parameters=1000, config={"wire_dtype": WireDtype.FLOAT32}).start(1, 2)
 

@@ -178,8 +178,7 @@ class SyncAggregator(Aggregator):
     def make_weight_fn(self, plan: RoundPlan, contributors: Collection[Member]) -> WeightFn:
         """Return the function that computes the weights of these workers' updates when a round averages them."""
         names = {member.slot: member.name for member in contributors}
-        workers = self.workers_counted_in_mean()
-        workers += sorted(set(names.values()) - set(workers))
+        workers = self.workers_counted_in_mean(contributors)
         stragglers = {member.name for member in self.members.workers() if member.straggler_aggregator is not None}
 
         def weigh(bucket: Bucket, sizes: Mapping[int, float]) -> BucketWeights:
@@ -386,14 +385,14 @@ class SyncAggregator(Aggregator):
         """Return the object that runs the worker's rounds: a separate one for a straggler, and otherwise this one."""
         return member.straggler_aggregator or self
 
-    def workers_counted_in_mean(self) -> list[str]:
-        """Return the names of the active members, contributing stragglers and recently disconnected workers."""
+    def workers_counted_in_mean(self, contributors: Collection[Member] = ()) -> list[str]:
+        """Return the names of `contributors`, active members, contributing stragglers and recently absent workers."""
         stragglers = [
             member
             for member in self.members.workers()
             if member.straggler_aggregator is not None and member.is_contributing
         ]
-        present = [*self.members.active(), *stragglers]
+        present = dict.fromkeys([*self.members.active(), *stragglers, *contributors])
         return [member.name for member in present] + self.disconnected.names_counted_in_mean(self.replica, present)
 
     def values_with_error_feedback(self, indexer: Indexer) -> Floats:
