@@ -30,7 +30,7 @@ def measure(case: str) -> dict[str, Any]:
     """Run one case, and return the Mbit/s of the limited host and the settings of the synchronous rounds."""
     limit = [text for text in [CASES[case]] if text]
     is_server_limited = case.startswith("server")
-    network = Network([LinkSpec.parse("rtt=20ms,rate=50mbit")] * WORKERS)
+    network = Network([LinkSpec.parse("rtt=20ms,rate=50mbit")] * WORKERS, mtu=1500)
     address = f"{network.address(0)}:{PORT}"
     with network.running():
 

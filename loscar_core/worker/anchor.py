@@ -86,7 +86,8 @@ class Anchor(GlobalModelReplica):
     @classmethod
     def from_unread(cls, parameters: UnreadParameters, num_parameters: int, buffers: Floats) -> Anchor:
         """Create the worker's copy of the global model as it is before round 1, without reading the parameters."""
-        placeholder = np.zeros(num_parameters, np.float32)  # It occupies no memory, because it is never written.
+        # `np.zeros` would occupy memory if the C library reused the heap that flattening the model has just freed.
+        placeholder = np.broadcast_to(np.float32(0), num_parameters)
         digest = crc32(as_bytes(buffers), parameters.checksum)
         return cls(placeholder, buffers, digest=digest, mutable_buffer_size=0, unread=parameters)
 

@@ -24,6 +24,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.worker.anchor import Anchor, UnreadParameters
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.formats.model_file import model_file_bytes, save_model
@@ -186,3 +187,15 @@ def test_a_model_is_saved_without_a_copy(tmp_path: Path) -> None:
     saved = load_file(path)
     torch.testing.assert_close(saved, dict(model.float().state_dict()), rtol=0, atol=0)
     assert model_file_bytes(view.layout) == sum(tensor.nbytes for tensor in saved.values())
+
+
+def test_anchor_of_a_new_worker_allocates_no_vector() -> None:
+    parameters = UnreadParameters(checksum=0, read=lambda: np.ones(1 << 20, np.float32))
+    tracemalloc.start()
+    try:
+        anchor = Anchor.from_unread(parameters, 1 << 20, np.empty(0, np.float32))
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert anchor.vector.size == 1 << 20
+    assert peak_bytes < 1 << 20
