@@ -171,6 +171,23 @@ def test_round_waits_briefly_for_a_worker_that_is_cut_again() -> None:
     assert server.round == 2
 
 
+def test_incomplete_bucket_survives_while_earlier_buckets_are_resent() -> None:
+    """After a round is reopened, the end of the worker's first attempt arrives before the beginning of its second."""
+    server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1)
+    server.hello(2, "w1", was_cut=True)
+    server.ready(2)
+    last = server.contribution(bucket=1)
+    server.send(2, replace(last, values=last.values[:8]))
+    server.drop(2)
+    server.hello(3, "w1", was_cut=True)
+    assert [opened.resend_from for opened in server.received(3, OpenRound)] == [(0, 2)]
+    server.ready(3)
+    server.send(3, server.contribution(bucket=0))
+    server.send(3, replace(last, offset=2, values=last.values[8:]))
+    assert server.error(3) is None
+    assert server.round == 1
+
+
 def test_earlier_aggregates_wait_for_the_commit_after_a_cut() -> None:
     server = ScriptedServer(sizes=replace(SMALL, max_bucket_size=4, message_bytes=16, memory=MemoryLimits())).start(1)
     server.send(1, server.contribution(bucket=0))

@@ -405,11 +405,12 @@ class RoundAccumulator:
             raise SelectionMismatchError(f"round {self.plan.round}: the contribution selects other coordinates")
         if not 0 <= message.bucket < len(self.buckets):
             raise MalformedMessageError(f"bucket index must be below {len(self.buckets)}, got {message.bucket}")
-        if slot in self._interrupted_slots:
+        state = self._sums[message.bucket]
+        # Other buckets may come first, so only a chunk of the incomplete one shows whether the worker begins again.
+        if slot in self._interrupted_slots and self._num_received(state, slot):
             self._interrupted_slots.remove(slot)
             if message.offset == 0:
                 self.drop_partial_contribution(slot)
-        state = self._sums[message.bucket]
         if state.bucket.is_buffer:
             return self._add_dense_chunk(state, slot, message)
         return self._add_parameter_chunk(state, slot, message)
