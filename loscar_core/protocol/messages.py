@@ -322,14 +322,15 @@ class SnapshotChunk:
         values, deflated = pack(self.values)
         return replace(self, values=values, deflated_size=deflated)
 
+    def slice(self, start: int, stop: int | None = None) -> SnapshotChunk:
+        """Return the values [start, stop) of this uncompressed chunk as a chunk that shares its memory."""
+        values = memoryview(self.values)[4 * start : None if stop is None else 4 * stop]
+        return replace(self, offset=self.offset + start, values=values)
+
     def split(self, max_bytes: int) -> list[SnapshotChunk]:
         """Return this uncompressed chunk as chunks with at most `max_bytes` of values each, which share its memory."""
-        values = memoryview(self.values)
         step = max_bytes // 4
-        return [
-            replace(self, offset=self.offset + start, values=values[4 * start : 4 * (start + step)])
-            for start in range(0, len(values) // 4, step)
-        ]
+        return [self.slice(start, start + step) for start in range(0, len(self.values) // 4, step)]
 
 
 @dataclass(frozen=True, slots=True)

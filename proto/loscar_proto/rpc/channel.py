@@ -125,9 +125,8 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
         JoinUrlError: Every address of the join URL leads to a different server.
     """
     if not isinstance(target, JoinUrl):
-        return _open_channel(target, security, _client_options(target, has_heartbeats=has_heartbeats)), call_metadata(
-            security
-        )
+        options = _client_options(target, has_heartbeats=has_heartbeats)
+        return _open_channel(target, security, options), call_metadata(security)
     address, certificate = await _find_server(target)
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
     options = [

@@ -228,10 +228,9 @@ class Connection:
         self._adapt_message_size(outbox)
         chunk = self._snapshot_chunks.popleft()
         count = max(1, self.engine.message_bytes // 4)
-        values = memoryview(chunk.values)
-        if len(values) > 4 * count:
-            self._snapshot_chunks.appendleft(replace(chunk, offset=chunk.offset + count, values=values[4 * count :]))
-            chunk = replace(chunk, values=values[: 4 * count])
+        if len(chunk.values) > 4 * count:
+            self._snapshot_chunks.appendleft(chunk.slice(count))
+            chunk = chunk.slice(0, count)
         outbox.put(encode_worker_message(chunk.compressed() if outbox.rate_meter.is_slow else chunk))
 
     # --- Streams --------------------------------------------------------------------------------------------
