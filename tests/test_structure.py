@@ -60,7 +60,7 @@ def test_constants_of_other_modules_are_not_patched() -> None:
         "PROTOCOL_VERSION",
         "MAX_DOWNLOAD_RETRIES",
     }
-    allowed |= {"ROUNDING", "FLAT_STORAGE_DEVICE_TYPES", "SYSTEM_BUNDLES", "MIRROR_BLOCK_SIZE"}
+    allowed |= {"ROUNDING", "FLAT_STORAGE_DEVICE_TYPES", "SYSTEM_BUNDLES"}
     directories = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "benchmarks", "examples", "docs"]
     patched = set()
     for path in (path for directory in directories for path in (ROOT / directory).rglob("*.py")):

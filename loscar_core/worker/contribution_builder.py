@@ -15,7 +15,6 @@ from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import BFloat16Bits
-from loscar_core.worker.encoded_vector import EncodedProgress
 from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.unsent_steps import UnsentSteps
 
@@ -46,7 +45,7 @@ class ContributionBuilder:
         self,
         open_round: WorkerRound,
         anchor: Anchor,
-        values: Floats | BFloat16Bits | EncodedProgress | None,
+        values: Floats | BFloat16Bits | None,
         buffers: Floats,
         *,
         term: int,
@@ -59,8 +58,7 @@ class ContributionBuilder:
         Args:
             open_round: The round to contribute to.
             anchor: The worker's copy of the global model.
-            values: The local model at the round's coordinates, or the difference as bfloat16 or already encoded;
-                None to send zeros.
+            values: The local model at the round's coordinates, or the difference as bfloat16; None to send zeros.
             buffers: The local model's buffers, flat float32.
             term: Term of the server.
             local_steps: Optimizer steps from the previous merge until `values` was copied.
@@ -96,13 +94,13 @@ class ContributionBuilder:
             self.unsent_steps.on_included(open_round.plan.count, record.messages[0].total_steps)
 
     def _progress(
-        self, open_round: WorkerRound, anchor: Anchor, values: Floats | BFloat16Bits | EncodedProgress | None
-    ) -> Floats | BFloat16Bits | EncodedProgress:
+        self, open_round: WorkerRound, anchor: Anchor, values: Floats | BFloat16Bits | None
+    ) -> Floats | BFloat16Bits:
         """Return the local model minus the global model at the round's coordinates, reusing the memory of `values`."""
         indexer = open_round.candidate_indexer
         if values is None:
             return np.broadcast_to(np.uint16(0), indexer_size(indexer))
-        if isinstance(values, EncodedProgress) or values.dtype == np.uint16:
+        if values.dtype == np.uint16:
             return values  # The anchor was already subtracted while the snapshot was copied.
         anchor_values = anchor.gather(open_round.plan, indexer, 0, values.size)
         return self.rounder.subtract_rounded(indexer, anchor_values, values.view(np.float32))

@@ -11,13 +11,11 @@ import numpy as np
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.bfloat16 import bfloat16_to_float32
 from loscar_core.compression.dtypes import (
-    QUANTIZATION_BLOCK_SIZE,
     WireDtype,
     decode,
     decode_into,
     encode_view,
     require_finite,
-    slice_payload,
     validate_payload,
     value_count,
 )
@@ -33,7 +31,7 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indexer, as_indices, indexer_size
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import BFloat16Bits, RoundOpened
-from loscar_core.worker.encoded_vector import EncodedChunk, EncodedProgress, EncodedVector
+from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
 
 NEGLIGIBLE_MAGNITUDE = 1e-12
 """Progress below this magnitude counts as sent, because a low-precision wire dtype never sends a change exactly."""
@@ -69,10 +67,8 @@ class WorkerRound:
         checksum: Checksum of the selection, with which the server verifies that it has derived the same one.
         buckets: The ranges of values that are averaged separately, parameters first and buffers last.
         parameter_buckets: The buckets that hold parameters.
-        payloads: The aggregate as it has arrived, if the round has contiguous coordinates and at most 8 bits per value;
-            otherwise None.
-        encoded_delta: `payloads` if the model is large, so that they are added to the global model without a decoded
-            copy; otherwise None.
+        encoded_delta: The aggregate as it has arrived, so that it is added to the global model without a decoded copy.
+            None unless the model is large, the coordinates are contiguous, and a value has at most 8 bits.
         included: For each bucket, a bitmap of the workers that its aggregate includes.
         filled: For each bucket, the number of aggregate values that have arrived. For the parameters of a top-k round,
             it stays 0 until the bucket is complete.
@@ -96,8 +92,8 @@ class WorkerRound:
         self._array_pool = array_pool or ArrayPool()
         policy = MemoryPolicy.for_model(num_parameters, sizes)
         is_range = isinstance(self.candidate_indexer, slice) and not plan.is_top_k
-        self.payloads = EncodedVector(plan.wire_dtype) if is_range and plan.wire_dtype.itemsize <= 1 else None
-        self.encoded_delta = self.payloads if policy.merges_from_payloads else None
+        stays_encoded = policy.merges_from_payloads and is_range and plan.wire_dtype.itemsize <= 1
+        self.encoded_delta = EncodedVector(plan.wire_dtype) if stays_encoded else None
         self._caches_values = self.encoded_delta is None and not policy.keeps_contributions_encoded
         self._new_buffers: dict[int, Floats] = {}  # New values of the changed buffer buckets, by bucket index.
         self._skipped_starts: list[int] = []  # Start positions of the buckets that the server skipped.
@@ -123,7 +119,7 @@ class WorkerRound:
 
     def contribute(
         self,
-        delta: Floats | BFloat16Bits | EncodedProgress,
+        delta: Floats | BFloat16Bits,
         buffers: Floats | None,
         *,
         term: int = 0,
@@ -149,10 +145,7 @@ class WorkerRound:
             NonFiniteError: If `delta` contains NaN or infinity.
         """
         template = Contribution(term, self.plan.round, 0, 0, b"", self.checksum)
-        if isinstance(delta, EncodedProgress):
-            record = self._cut_into_messages(delta, template, message_bytes)
-        else:
-            record = self._encode(delta, template, message_bytes)
+        record = self._encode(delta, template, message_bytes)
         messages = list(record.messages)
         for bucket in self.buckets:
             if not bucket.is_buffer:
@@ -214,29 +207,6 @@ class WorkerRound:
             self.buckets,
             tuple(messages),
         )
-
-    def _cut_into_messages(
-        self, progress: EncodedProgress, template: Contribution, message_bytes: int
-    ) -> ContributionRecord:
-        """Cut encoded parameter changes into messages of about `message_bytes`, with the header of `template`."""
-        if not progress.is_finite:
-            raise NonFiniteError("the model's progress: some values are not finite")
-        dtype = self.plan.wire_dtype
-        count = indexer_size(self.candidate_indexer)
-
-        def cut(start: int, size: int) -> bytes:
-            return bytes(slice_payload(progress.payload, dtype, count, start, start + size))
-
-        messages: list[Contribution] = []
-        for bucket in self.parameter_buckets:
-            empty = replace(template, bucket=bucket.index)
-            probe_sizes = min(QUANTIZATION_BLOCK_SIZE, bucket.size), bucket.size  # The first block usually suffices.
-            if not any(decode(cut(bucket.start, size), dtype, size).any() for size in probe_sizes):
-                messages.append(empty)
-                continue
-            for offset, length in chunk_ranges(bucket, int(message_bytes / dtype.itemsize)):
-                messages.append(replace(empty, offset=offset, values=cut(bucket.start + offset, length)))
-        return ContributionRecord(self.plan, self.candidate_indexer, None, self.buckets, tuple(messages))
 
     def restore_record(self, messages: Sequence[Contribution]) -> ContributionRecord:
         """Rebuild the record of a saved contribution by decoding its messages.
@@ -360,6 +330,7 @@ class WorkerRound:
             new_values[filled : filled + count] = from_bytes(chunk.values)
         elif self.encoded_delta is not None:
             validate_payload(chunk.values, dtype, count)
+            self.encoded_delta.insert(EncodedChunk(bucket.start + filled, bucket.start + filled + count, chunk.values))
         else:
             start = bucket.start + filled
             target = self.delta[start : start + count]
@@ -367,8 +338,6 @@ class WorkerRound:
                 target[:] = _cached_decode(chunk.values, dtype, count)
             else:
                 decode_into(chunk.values, dtype, target)
-        if self.payloads is not None and not bucket.is_buffer:
-            self.payloads.insert(EncodedChunk(bucket.start + filled, bucket.start + filled + count, chunk.values))
         if filled == 0:
             self.included[bucket.index] = chunk.included
         self.filled[bucket.index] = filled + count

@@ -90,7 +90,6 @@ class AggregateUpdate:
             empty.
         encoded_delta: The aggregate in its wire dtype, if `new_anchor` is exactly `anchor` plus these values and a
             merge may use them in place of both; otherwise None.
-        payloads: The aggregate as it has arrived, if the round is a contiguous range with at most 8 bits per value.
     """
 
     plan: RoundPlan
@@ -104,7 +103,6 @@ class AggregateUpdate:
     covered_indexer: Indexer | None = None
     encoded_sent: EncodedVector | None = None
     encoded_delta: EncodedVector | None = None
-    payloads: EncodedVector | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,19 +34,6 @@ class EncodedChunk(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class EncodedProgress:
-    """The local model minus the global model at all coordinates of a round, as a device has encoded it.
-
-    Attributes:
-        payload: The values in the round's wire dtype, which is quantized.
-        is_finite: Whether all values were finite. Otherwise the payload is undefined.
-    """
-
-    payload: Payload
-    is_finite: bool
-
-
-@dataclass(frozen=True, slots=True)
 class EncodedVector:
     """A vector that consists of valid payloads. Values that no payload covers are 0.
 

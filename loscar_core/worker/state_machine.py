@@ -83,7 +83,6 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.encoded_vector import EncodedProgress
 from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.membership import KnownServers, Membership
 from loscar_core.worker.reconcile_contributions import (
@@ -593,7 +592,7 @@ class WorkerStateMachine:
     def make_contribution(
         self,
         opened: RoundOpened,
-        values: Floats | BFloat16Bits | EncodedProgress | None,
+        values: Floats | BFloat16Bits | None,
         buffers: Floats,
         local_steps: int,
         overlap_steps: int,
@@ -605,8 +604,7 @@ class WorkerStateMachine:
             opened: The request for the snapshot, as returned by `on_message`.
             values: The local model at the round's coordinates, float32, read after all earlier updates of these
                 coordinates were merged. The engine keeps and overwrites the array. Alternatively, the local model minus
-                the global model as bfloat16 (see `anchor_reader`) or already encoded, or None if there is no
-                progress to send.
+                the global model as bfloat16 (see `anchor_reader`), or None if there is no progress to send.
             buffers: The model's buffers, flat float32.
             local_steps: Steps from the previous merge to this snapshot (N).
             overlap_steps: Steps from the previous snapshot to the previous merge (Q).
@@ -719,7 +717,6 @@ class WorkerStateMachine:
             covered_indexer=covered_indexer,
             encoded_sent=encoded_sent,
             encoded_delta=encoded_delta,
-            payloads=open_round.payloads,
         )
         effects: list[WorkerEffect] = [update]
         if self.previous_process_may_be_running:

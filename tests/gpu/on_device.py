@@ -119,7 +119,7 @@ def test_pending_aggregates_take_no_device_memory() -> None:
             for n in (1, 2)
             for kind in SELECTION_KINDS
         ]
-        return [view.select_round(plan, plan.indexer(0, dimension), 0) for plan in plans]
+        return [view.select(plan.indexer(0, dimension)) for plan in plans]
 
     assert peak_memory(wait) == 0
 
@@ -156,48 +156,15 @@ def test_merge_uploads_only_packed_bits_and_gives_the_bits_of_the_cpu(
     assert reports == []
 
 
-@pytest.mark.parametrize("dtype", [dtype for dtype in WireDtype if dtype.itemsize <= 1])
-def test_encoding_on_the_device_moves_only_packed_bits_and_gives_the_bits_of_the_cpu(
-    dtype: WireDtype, reports: list[pretend.Report]
-) -> None:
-    """One payload comes back. The contribution goes to the model, and the aggregate to the model and the mirror."""
-    device = torch.get_device_module(ACCELERATOR)
-    sizes = TransferSizes(memory=MemoryLimits(large_model_size=1000))
-    shapes = (1 << 18, 1001, 99_999)
-    on_cpu, on_device = (
-        LoneWorker(
-            nn.ParameterList(torch.ones(size, device=where) for size in shapes),
-            dtype,
-            sizes,
-            encode_on_device=where != "cpu",
-        )
-        for where in ("cpu", SECOND)
-    )
-    for worker in (on_cpu, on_device):
-        for _ in range(6):
-            worker.train()
-            worker.run_round()
-    assert on_device.copy_local_values().tobytes() == on_cpu.copy_local_values().tobytes()
-
-    on_device.train()
-    device.downloaded_bytes()
-    device.uploaded_bytes()
-    on_device.run_round()
-    size = payload_size(dtype, sum(shapes) // 4)
-    assert device.downloaded_bytes() == pytest.approx(size, rel=0.01)
-    assert device.uploaded_bytes() == pytest.approx(3 * size, rel=0.03)
-    assert [report for report in reports if "model_sync" in report.where or report.kind != "wait"] == []
-
-
 # --- Runs ---------------------------------------------------------------------------------------------------
 
 
-def train(address: str, device: torch.device, **options: Any) -> np.ndarray:
+def train(address: str, device: torch.device) -> np.ndarray:
     """Train until the run finishes and return the final parameters."""
     model = nn.Sequential(nn.Linear(20, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 1)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     x = torch.randn(32, 20, device=device)
-    with loscar.join(address, model, name=str(device), **options) as session:
+    with loscar.join(address, model, name=str(device)) as session:
         while not session.finished:
             loss = (model(x) - x[:, :1].sin()).square().mean()
             loss.backward()
@@ -231,13 +198,6 @@ def run(processes: Processes, *devices: torch.device) -> None:
 
 def test_a_run_does_not_wait_for_its_devices(processes: Processes) -> None:
     run(processes, FIRST, SECOND)
-
-
-def test_a_run_that_encodes_on_the_device_never_waits_for_it(processes: Processes) -> None:
-    options = ["--selection", "range", "--density", "0.25", "--wire-dtype", "int2"]
-    server = processes.server("--min-workers", "1", "--duration", "3s", *options)
-    assert np.isfinite(train(server.address, SECOND, encode_on_device=True)).all()
-    assert_no_waits(pretend.REPORTS)
 
 
 def test_workers_choose_the_device_and_resume_on_it(processes: Processes, tmp_path: Path) -> None:

@@ -37,8 +37,6 @@ class LoneWorker(SimulatedSync):
         model: nn.Module,
         wire_dtype: WireDtype,
         sizes: TransferSizes = SIZES,
-        *,
-        encode_on_device: bool = False,
         **config: Any,
     ) -> None:
         self._model = model
@@ -55,8 +53,6 @@ class LoneWorker(SimulatedSync):
             clock=lambda: 0.0,
             call_later=lambda _, callback: self._timers.append(callback),
         )
-        if encode_on_device:
-            self.communicator.enable_device_encoding()
         config = {"local_steps": 1, "density": 0.25, "selection": SelectionKind.RANGE} | config
         limits = ServerLimits(min_workers=1, sizes=sizes)
         self.server: Any = ServerStateMachine(RunConfig(wire_dtype=wire_dtype, **config), limits, b"r" * 16, 0.0)
@@ -97,16 +93,6 @@ class LoneWorker(SimulatedSync):
         self.run_timers()
         for message in self.server_replies():
             self.receive(message)
-
-    def reconnect(self) -> None:
-        """Break the stream, open a new one, and merge what the worker has missed."""
-        self.server.on_disconnect(0, 0.0)
-        self.on_disconnect()
-        self._to_server.clear()
-        self._to_server.append(self.engine.make_hello())
-        while self._to_server:
-            self.deliver()
-        self.primary.merge_pending()
 
     def run_round(self) -> None:
         """Contribute to the open round, and merge its aggregate."""

@@ -144,7 +144,6 @@ def join(
     project: Callable[[], object] | None = None,
     metadata: Mapping[str, Any] | None = None,
     tune_allocator: bool = False,
-    encode_on_device: bool = False,
 ) -> Session:
     """Join a run as a worker, and block until the run has started.
 
@@ -193,9 +192,6 @@ def join(
             configuration and its adapters' settings are included by default; a value of None excludes a key.
         tune_allocator: Whether to make glibc keep up to 256 MiB of freed memory, which can speed up training on a CPU.
             This affects the entire process and cannot be undone.
-        encode_on_device: Whether to quantize updates on the model's device, so that only packed bits are copied to the
-            host. This takes 4 more bytes of device memory per parameter. It applies to rounds that select a contiguous
-            range in int8, int4, int2 or int1.
 
     Returns:
         The session. Use it in a `with` block, or call its `finish` and `close` methods.
@@ -267,9 +263,6 @@ def join(
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
         client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, observer))
-        if encode_on_device:
-            for sync in client.model_syncs:
-                sync.communicator.enable_device_encoding()
         participant = Participant(client)
         if state_dict is not None:
             participant.load_state_dict(state_dict)

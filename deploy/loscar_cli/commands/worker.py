@@ -24,7 +24,7 @@ log = logging.getLogger("loscar")
 
 
 COMMAND_OPTIONS = (
-    *("name", "slot", "local_steps", "sync_interval", "overlap_steps", "encode_on_device"),
+    *("name", "slot", "local_steps", "sync_interval", "overlap_steps"),
     *("connect_timeout", "server_timeout", "max_bandwidth", "server", "metadata"),
 )
 """Worker options that also apply to `loscar worker -- COMMAND`."""

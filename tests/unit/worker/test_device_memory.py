@@ -18,7 +18,6 @@ from torch.utils._pytree import tree_leaves
 from loscar._sync.thread_mailbox import PreparedUpdate
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar._torch.indexing import PreparedSelection, SweepIndex
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.worker.effects import ContributionsResolved
@@ -84,15 +83,6 @@ def test_merging_copying_and_loading_need_little_device_memory(dtype: torch.dtyp
     with Allocations() as loading:
         view.load_parameters(np.zeros(NUM_PARAMETERS, np.float32))
     assert max(copying.peak_bytes, loading.peak_bytes) <= MAX_OVERHEAD * model[0].nbytes
-
-
-def test_sweep_indices_need_little_device_memory() -> None:
-    view = FlatModel(nn.ParameterList([nn.Parameter(torch.empty(NUM_PARAMETERS, device="meta"))]))
-    size = NUM_PARAMETERS // 4
-    swept = PreparedSelection(size, ((0, SweepIndex(range(size), length=4, seed=0, round=1, offset=0), None),))
-    with Allocations() as allocations:
-        view.update_values(swept, lambda live, *_: live + 1)
-    assert 0 < allocations.peak_bytes <= MAX_OVERHEAD * view.storages[0].nbytes
 
 
 def test_allocation_counter_measures_the_peak() -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
-from typing import Any
 
 import numpy as np
 import pytest
@@ -20,14 +19,11 @@ from torch.nn import functional
 
 import loscar
 from loscar._runner.process import choose_device
-from loscar._sync.anchor_mirror import EncodedCopy, MirrorBlock
-from loscar._torch.device_indices import sweep_indices_on_device
 from loscar._torch.flat_model import FlatModel
-from loscar_core.compression.dtypes import WireDtype, encode
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.selection.sweep import sweep_indices
 
 pytestmark = pytest.mark.timeout(150)
 
@@ -139,18 +135,8 @@ def test_selected_coordinates_are_read_and_updated_on_their_device(
 
 
 @pytest.mark.parametrize("device", ONE_DEVICE)
-@pytest.mark.parametrize("length", [1, 2, 20, 1000, (1 << 33) + 5, 1 << 40])
-def test_sweep_indices_on_a_device_match_those_on_the_host(length: int, device: str) -> None:
-    for seed, round_ in ((0, 1), (7, 123456), ((1 << 64) - 1, (1 << 64) - 1)):
-        for runs in (range(3000), range(1000, 3000)):
-            indices = sweep_indices_on_device(torch.device(device), runs, length, seed, round_)
-            assert indices.device.type == device
-            assert np.array_equal(indices.cpu().numpy(), sweep_indices(runs, length, seed, round_))
-
-
-@pytest.mark.parametrize("device", ONE_DEVICE)
 @pytest.mark.parametrize("kind", [SelectionKind.SWEEP, SelectionKind.RANDOM, SelectionKind.ALL])
-def test_select_round_selects_the_coordinates_of_the_plan(kind: SelectionKind, device: str) -> None:
+def test_select_finds_the_coordinates_of_the_plan(kind: SelectionKind, device: str) -> None:
     module = nn.Linear(40, 50).to(device)
     view = FlatModel(module)
     dimension = view.layout.num_parameters
@@ -159,7 +145,7 @@ def test_select_round_selects_the_coordinates_of_the_plan(kind: SelectionKind, d
         (view.shard_view(Shard(1, 2)), dimension // 2, dimension // 2),
     ):
         plan = RoundPlan(3, RoundKind.TRAIN, kind, size if kind is SelectionKind.ALL else size // 9, WireDtype.FLOAT32)
-        selected = flat_model.select_round(plan, plan.indexer(5, size), 5)
+        selected = flat_model.select(plan.indexer(5, size))
         expected = plain_vector(module)[start : start + size][plan.indices(5, size)]
         assert selected.size == expected.size
         assert np.array_equal(flat_model.gather(selected).values(), expected)
@@ -180,33 +166,10 @@ def test_gathered_values_are_not_overwritten_by_later_copies(device: str) -> Non
     assert [set(values.tolist()) for values in results] == [{0}, {1}, {2}, {3}, {4}]
 
 
-@pytest.mark.parametrize("device", ONE_DEVICE)
-@pytest.mark.parametrize("dtype", [dtype for dtype in WireDtype if dtype.itemsize <= 1])
-@pytest.mark.parametrize("count", [1, 255, 256, 20_333])
-def test_device_encodes_the_bits_of_the_codec_and_downloads_only_them(
-    count: int, dtype: WireDtype, device: str
-) -> None:
-    normal = np.random.default_rng(count).standard_normal(count)
-    largest = np.finfo(np.float32).max
-    for pattern in (normal, normal**5, np.round(normal), np.sign(normal), normal * (normal > 2.5)):
-        for scale in (0.0, 1e-44, 1e-37, 1e-3, 1e28, 1e39):
-            values = np.clip(pattern * scale, -largest, largest).astype(np.float32)
-            expected = encode(values, dtype)
-            progress = torch.from_numpy(values).to(device)
-            copy = EncodedCopy(dtype, count)
-            with torch.autocast(device):
-                copy.append(MirrorBlock(slice(0, count), 0, progress), progress, dtype)
-            downloaded = sum(host.nbytes for host, _, _ in copy.pending_copies)
-            assert downloaded == (len(expected) + 1 if device == GPU else 0)
-            result = copy.raw_values()
-            assert result.is_finite
-            assert bytes(result.payload) == expected
-
-
-def train(address: str, model: nn.Module, slot: int, **options: Any) -> tuple[dict[str, int], np.ndarray]:
+def train(address: str, model: nn.Module, slot: int) -> tuple[dict[str, int], np.ndarray]:
     """Train in a plain loop until the run finishes. Return the contribution counts and the final model."""
     generator = torch.Generator().manual_seed(slot)
-    with loscar.join(address, model, name=f"w{slot}", slot=slot, connect_timeout_s=20.0, **options) as session:
+    with loscar.join(address, model, name=f"w{slot}", slot=slot, connect_timeout_s=20.0) as session:
         while not session.finished:
             tokens = torch.randint(0, 12, (8,), generator=generator)
             scores = model(tokens)
@@ -219,17 +182,12 @@ def train(address: str, model: nn.Module, slot: int, **options: Any) -> tuple[di
     return session.contributions, plain_vector(model)
 
 
-def run_two_workers(
-    processes: Processes, model: nn.Module, other: nn.Module, options: list[str], **join_options: Any
-) -> np.ndarray:
+def run_two_workers(processes: Processes, model: nn.Module, other: nn.Module, options: list[str]) -> np.ndarray:
     """Run two workers, check that both contribute to every round and end with the same model, and return it."""
     schedule = ["--local-steps", "2", "--overlap-steps", "1", "--rounds", "12"]
     server = processes.server("--min-workers", "2", *schedule, *options)
     with ThreadPoolExecutor(2) as pool:
-        running = [
-            pool.submit(train, server.address, module, slot, **join_options)
-            for slot, module in enumerate((model, other))
-        ]
+        running = [pool.submit(train, server.address, module, slot) for slot, module in enumerate((model, other))]
         ended = [worker.result() for worker in running]
     assert [c["included"] for c, _ in ended] == [13, 13]
     assert np.array_equal(ended[0][1], ended[1][1])
@@ -245,23 +203,6 @@ def test_multi_device_and_single_device_workers_end_with_the_same_model(
     model = TwoDeviceModel(first, second)
     before = plain_vector(model)
     assert np.mean(run_two_workers(processes, model, TwoDeviceModel("cpu", "cpu"), options) != before) > 0.9
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("device", ONE_DEVICE)
-def test_run_ends_with_the_same_model_if_workers_encode_on_the_device(
-    device: str, processes: Processes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def run(**join_options: Any) -> bytes:
-        first, second = (TwoDeviceModel(device, device, torch.bfloat16) for _ in range(2))
-        options = ["--selection", "range", "--density", "0.25", "--wire-dtype", "int2"]
-        return run_two_workers(processes, first, second, options, **join_options).tobytes()
-
-    expected = run()
-    append, appended = EncodedCopy.append, []
-    monkeypatch.setattr(EncodedCopy, "append", lambda *arguments: appended.append(append(*arguments)))
-    assert run(encode_on_device=True) == expected
-    assert len(appended) >= 2 * 12
 
 
 @pytest.mark.slow

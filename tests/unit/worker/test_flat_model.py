@@ -226,7 +226,7 @@ def test_range_over_several_storages_is_a_slice_of_each(module: Mixed) -> None:
     for start in range(0, size, 3):
         for stop in range(start + 1, size + 1, 5):
             selected = view.select(slice(start, stop))
-            assert all(isinstance(indexer, slice) for _, indexer, _ in selected.storage_indexers)
+            assert all(isinstance(segment.indices, slice) for segment in selected.segments)
             assert view.gather(selected).values().tolist() == expected[start:stop].tolist()
             by_index = view.select(np.arange(start, stop))
             assert view.gather(by_index).values().tolist() == expected[start:stop].tolist()

@@ -57,9 +57,6 @@ class WorkerOptions:
     slowdown: float = option(1.0, "emulate a machine that is this many times slower", "F", minimum=1)
     step_time_s: float = option(0.0, "pad each step to this duration, multiplied by --slowdown", "TIME", minimum=0)
     device: str = option("auto", "cpu, cuda, cuda:1 or auto")
-    encode_on_device: bool = option(
-        False, "quantize updates on the GPU, which takes 4 more bytes of its memory per parameter"
-    )
     threads: int | None = option(None, "compute threads (default: PyTorch's choice)", "N", minimum=1, maximum=4096)
     max_bandwidth: float | None = option(
         None,

@@ -64,7 +64,7 @@ OUTPUT_OPTIONS = ("result", "rounds_log", "save_model", "save_local_model", "che
 """Options that name an output file."""
 
 JOIN_OPTIONS = (
-    *("token", "name", "slot", "local_steps", "sync_interval_s", "overlap_steps", "encode_on_device"),
+    *("token", "name", "slot", "local_steps", "sync_interval_s", "overlap_steps"),
     *("tls_ca", "tls_cert", "tls_key", "insecure", "connect_timeout_s", "server_timeout_s", "max_bandwidth"),
 )
 """Options that are passed on to `loscar.join`."""

@@ -19,7 +19,6 @@ from typing import TypeGuard
 import numpy as np
 import torch
 
-from loscar._sync.anchor_mirror import AnchorMirror
 from loscar._sync.snapshot_prefetch import SnapshotPrefetcher, can_prefetch, canonical_round_plan
 from loscar._sync.status import TrafficCounters, WorkerStatus
 from loscar._sync.thread_mailbox import (
@@ -89,7 +88,6 @@ class Communicator:
         mailbox: The work that is queued for the training thread.
         status: The latest published state of the engine. Any thread may read it.
         primary: The communicator whose server decides when the run ends. By default, this one.
-        mirror: The copy of the global model on the device, or None unless `enable_device_encoding` was called.
     """
 
     def __init__(
@@ -106,7 +104,6 @@ class Communicator:
         self.mailbox = Mailbox(condition)
         self.status = make_status(engine)
         self.primary = self
-        self.mirror: AnchorMirror | None = None
         self._engine = engine
         self._flat_model = flat_model
         self._send = send
@@ -150,10 +147,6 @@ class Communicator:
                 self._prefetcher.on_staged_snapshot(staged)
 
         self._call_soon(stage)
-
-    def enable_device_encoding(self) -> None:
-        """Encode contributions on the model's device where possible, against a copy of the global model there."""
-        self.mirror = AnchorMirror(self._engine, self._flat_model)
 
     def enable_prefetch(self, sync_interval_s: float | None) -> None:
         """From the next round on, send model values that were copied in advance, so no round waits for a step.
@@ -303,8 +296,6 @@ class Communicator:
         """Convert an action of the protocol state machine into work for the training thread, if there is any."""
         model = self._flat_model
         now = self._clock()
-        if self.mirror is not None:
-            self.mirror.on_effect(effect)
         match effect:
             case RoundOpened():
                 return self._prepare_round(effect)
@@ -318,7 +309,7 @@ class Communicator:
                     selection,
                     old_anchor=model.group_indices_by_flat_tensor(selection, anchor),
                     values=model.group_indices_by_flat_tensor(selection, new_anchor),
-                    dtypes=[model.storages[number].dtype for number, _, _ in selection.storage_indexers],
+                    dtypes=[model.storages[segment.storage].dtype for segment in selection.segments],
                 )
             case ResetUpdate(indices, values):
                 selection = model.select(indices)
@@ -352,8 +343,7 @@ class Communicator:
         if self._prefetcher is not None and can_prefetch(plan):
             selection = self._prefetcher.prepare_selection(plan, announcement.indexer)
         else:
-            assert engine.config is not None
-            selection = self._flat_model.select_round(plan, announcement.indexer, engine.config.seed)
+            selection = self._flat_model.select(announcement.indexer)
         # The aggregate of a top-k round has different coordinates than its snapshot.
         self._last_selection = None if plan.is_top_k else (plan.round, selection)
         return PendingRound(announcement, CopyRequest(selection, engine.array_pool, engine.anchor_reader(plan)))
@@ -519,7 +509,6 @@ def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
         sent=sent,
         encoded_sent=None,
         encoded_delta=None,
-        payloads=None,
     )
 
 

@@ -212,8 +212,6 @@ class ConnectionRunner:
 
     def close(self, reason: LeaveReason, detail: str) -> None:
         """Leave the run, and wait until the connection has closed."""
-        if self.communicator.mirror is not None:
-            self.communicator.mirror.clear()
         if self._task is None:
             return
         self._loop.call_soon_threadsafe(self.connection.leave, reason, detail)

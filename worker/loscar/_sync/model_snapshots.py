@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from loscar._sync.anchor_mirror import EncodedCopy
 from loscar._sync.communicator import Communicator
 from loscar._sync.thread_mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
 from loscar._sync.training_stats import TrainingStats
@@ -58,7 +57,7 @@ class SnapshotCopier:
         is_first_final_round = pending.announcement.plan.kind.ends_training and self.last_local_values is None
         if is_first_final_round and self.capture_local_values is not None:
             self.last_local_values = self.capture_local_values()
-        values, copying = self._start_copy(pending.announcement.plan, pending.request, lambda: False)
+        values, copying = self._start_copy(pending.request, lambda: False)
         for _ in copying:
             pass
         snapshot = ModelSnapshot(
@@ -108,7 +107,7 @@ class SnapshotCopier:
         for plan, request in requests.items():
             if copies and is_past_deadline():
                 break
-            copies[plan], copying = self._start_copy(plan, request, lambda: len(requests) == 1 and is_past_deadline())
+            copies[plan], copying = self._start_copy(request, lambda: len(requests) == 1 and is_past_deadline())
             yield from copying
         staged = StagedSnapshot(
             values=copies,
@@ -121,14 +120,8 @@ class SnapshotCopier:
         )
         self._communicator.submit_staged_snapshot(staged)
 
-    def _start_copy(
-        self, plan: RoundPlan, request: CopyRequest, should_pause: Callable[[], bool]
-    ) -> tuple[HostCopy, Iterator[None]]:
+    def _start_copy(self, request: CopyRequest, should_pause: Callable[[], bool]) -> tuple[HostCopy, Iterator[None]]:
         """Return an empty copy for a round's values, and an iterator that fills it and yields if `should_pause`."""
-        mirror = self._communicator.mirror
-        if mirror is not None and mirror.accept_round(plan, request.selection):
-            encoded = EncodedCopy(plan.wire_dtype, request.selection.size)
-            return encoded, mirror.encode_incrementally(plan, encoded, should_pause)
         copy = HostCopy(request.selection.size, request.array_pool, request.read_anchor)
         return copy, self._flat_model.gather_incrementally(request.selection, copy, should_pause)
 

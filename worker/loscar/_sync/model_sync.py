@@ -405,15 +405,15 @@ def project_local_progress_after_catch_up(flat_model: FlatModel, catch_up: Prepa
         The coefficient beta.
     """
     dot_product = squared_norm = 0.0
-    for local_values, indexer_number, chunk in flat_model.read_chunks(catch_up.selection):
-        anchor, delta = catch_up.anchor_and_delta(indexer_number, chunk)
+    for local_values, segment_number, chunk in flat_model.read_chunks(catch_up.selection):
+        anchor, delta = catch_up.anchor_and_delta(segment_number, chunk)
         delta = delta.double()  # On the host, because some devices do not support float64.
         dot_product += float(((local_values.cpu() - anchor).double() * delta).sum())
         squared_norm += float(delta.square().sum())
     beta = rejoin_projection_factor(dot_product, squared_norm)
 
-    def rejoin(local_values: Tensor, indexer_number: int, chunk: slice) -> Tensor:
-        anchor, delta = catch_up.anchor_and_delta(indexer_number, chunk)
+    def rejoin(local_values: Tensor, segment_number: int, chunk: slice) -> Tensor:
+        anchor, delta = catch_up.anchor_and_delta(segment_number, chunk)
         anchor = copy_to_device(anchor, local_values.device)
         delta = copy_to_device(delta, local_values.device)
         return anchor + delta * (1 - beta) + (local_values - anchor)

@@ -139,7 +139,7 @@ class SnapshotPrefetcher:
             assert config is not None
             if indices is None:
                 indices = plan.indexer(config.seed, self._num_parameters)
-            selection = self._selections[plan] = self._flat_model.select_round(plan, indices, config.seed)
+            selection = self._selections[plan] = self._flat_model.select(indices)
         return selection
 
     def on_round_open(self, pending: PendingRound) -> None:

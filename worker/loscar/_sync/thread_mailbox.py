@@ -106,7 +106,7 @@ class PreparedUpdate:
         update: The protocol's description of the update, usually with its arrays removed.
         ready_s: Time at which the update was prepared, on the session's clock.
         selection: The coordinates that the update changes.
-        values: One host tensor for each group of the selection's indices. The dtype is float32, or bfloat16 for a
+        values: One host tensor for each segment of the selection. The dtype is float32, or bfloat16 for a
             round's result if the worker saves memory.
         keep: Factor for the model's current values.
         distance: Distance between the model and the average after the merge, if the method reports it.
@@ -129,32 +129,32 @@ class PreparedUpdate:
     encoded_terms: Sequence[tuple[float, EncodedVector]] = ()
     staged_snapshot: StagedSnapshot | None = None
 
-    def anchor_and_delta(self, indexer_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
+    def anchor_and_delta(self, segment_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
         """For a catch-up on missed rounds, return the global model's old values and their change, in float32.
 
-        The result covers the slice `chunk` of the update's tensor number `indexer_number`. The old and the new
+        The result covers the slice `chunk` of the update's tensor number `segment_number`. The old and the new
         values are first rounded to the model's dtype.
         """
-        dtype = self.dtypes[indexer_number]
-        old = round_to_dtype(self.old_anchor[indexer_number][chunk], dtype)
-        new = round_to_dtype(self.values[indexer_number][chunk], dtype)
+        dtype = self.dtypes[segment_number]
+        old = round_to_dtype(self.old_anchor[segment_number][chunk], dtype)
+        new = round_to_dtype(self.values[segment_number][chunk], dtype)
         return old, new - old
 
-    def apply_to(self, local_values: Tensor, indexer_number: int, chunk: slice) -> Tensor:
+    def apply_to(self, local_values: Tensor, segment_number: int, chunk: slice) -> Tensor:
         """Return the float32 `local_values` with this update applied, possibly in place.
 
-        They are the slice `chunk` of the selection's group of indices number `indexer_number`.
+        They are the slice `chunk` of the selection's segment number `segment_number`.
         """
         if self.encoded_terms:
-            positions = self.selection.storage_indexers[indexer_number][2]
+            positions = self.selection.segments[segment_number].positions
             start = chunk.start + (positions.start if isinstance(positions, slice) else 0)
             for sign, vector in self.encoded_terms:
                 add_encoded(local_values, vector, start, sign)
             return local_values
         if self.old_anchor:
-            _, values = self.anchor_and_delta(indexer_number, chunk)
+            _, values = self.anchor_and_delta(segment_number, chunk)
         else:
-            values = self.values[indexer_number][chunk]
+            values = self.values[segment_number][chunk]
         values = copy_to_device(values, local_values.device)
         if self.keep == 0:
             return values
@@ -165,9 +165,8 @@ class PreparedUpdate:
         if not self.encoded_terms:
             yield from self.values
             return
-        for number, (_, indexer, _) in enumerate(self.selection.storage_indexers):
-            assert isinstance(indexer, slice)
-            size = indexer.stop - indexer.start
+        for number, segment in enumerate(self.selection.segments):
+            size = segment.size
             yield self.apply_to(torch.zeros(size, dtype=torch.float32, device="cpu"), number, slice(0, size))
 
 

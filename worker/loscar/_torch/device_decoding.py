@@ -54,7 +54,7 @@ def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: tor
     if isinstance(codec, RotatingCodec) and (padded[: 2 * num_whole].view("<u2") >= packed_format.ROTATED).any():
         whole = levels[:num_whole]
         # The factors are exact even in TF32, and `out` keeps autocast from rounding the product to bfloat16.
-        rotated = torch.mm(whole, rotation_matrix(device), out=torch.empty_like(whole))
+        rotated = torch.mm(whole, _rotation_matrix(device), out=torch.empty_like(whole))
         torch.where(headers[:num_whole] < 0, rotated, whole, out=whole)
     scales = (headers & (packed_format.ROTATED - 1)).view(torch.bfloat16).float()
     return levels.mul_(scales).view(-1)[:count]
@@ -67,7 +67,7 @@ def _levels_by_byte(codec: PackedCodec, device: torch.device) -> Tensor:
 
 
 @cache
-def rotation_matrix(device: torch.device) -> Tensor:
+def _rotation_matrix(device: torch.device) -> Tensor:
     """Return the matrix that turns a row of levels of a rotated group back, float32 of shape (256, 256)."""
     hadamard = np.kron(packed_format.HADAMARD_16, packed_format.HADAMARD_16)
     matrix = hadamard * packed_format.SIGNS / packed_format.HADAMARD_NORM

@@ -25,7 +25,7 @@ from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import (
     GPU_DEVICE_TYPES,
     PreparedSelection,
-    SweepIndex,
+    Segment,
     copy_to_device,
     index_for_chunk,
     iter_index_chunks,
@@ -41,9 +41,8 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
-from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import Indices, SelectionKind, rounds_to_cover_model
+from loscar_core.selection.selectors import Indices
 from loscar_proto.system.memory import release_freed_memory
 
 FLOAT_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
@@ -225,46 +224,27 @@ class FlatModel:
                 coordinates = range(offset + coordinates.start, offset + coordinates.stop)
             else:
                 coordinates = offset + coordinates
-        if self.is_single_flat_tensor:
+        if len(self._storage_map.span_storage) == 1:  # One storage holds all parameters in order, without padding.
             if isinstance(coordinates, range):
-                return PreparedSelection(len(coordinates), ((0, slice(coordinates.start, coordinates.stop), None),))
-            return PreparedSelection(coordinates.size, ((0, torch.from_numpy(coordinates), None),))
+                return PreparedSelection(len(coordinates), (Segment(0, slice(coordinates.start, coordinates.stop)),))
+            return PreparedSelection(coordinates.size, (Segment(0, torch.from_numpy(coordinates)),))
         if isinstance(coordinates, range):
             return self._select_range(coordinates)
         span_index = np.searchsorted(self._storage_map.span_starts, coordinates, side="right") - 1
         storage_of = self._storage_map.span_storage[span_index]
         local = coordinates + self._storage_map.span_shift[span_index]
-        indexers = []
+        segments = []
         for storage_index in range(len(self.storages)):
             positions = np.flatnonzero(storage_of == storage_index)
             if positions.size:
-                storage_indices = torch.from_numpy(local[positions])
-                indexers.append(
-                    (
-                        storage_index,
-                        storage_indices,
-                        None if positions.size == coordinates.size else torch.from_numpy(positions),
-                    )
-                )
-        return PreparedSelection(coordinates.size, tuple(indexers))
-
-    def select_round(self, plan: RoundPlan, indices: Indices | slice, seed: int) -> PreparedSelection:
-        """Convert `indices`, the coordinates that the round `plan` averages, into indices of the flat tensors.
-
-        If the model is one contiguous GPU tensor, the GPU computes pseudo-random indices from `seed` itself, so that
-        they need not be copied to it.
-        """
-        on_gpu = self.is_single_flat_tensor and self.storages[0].device.type in GPU_DEVICE_TYPES
-        if isinstance(indices, slice) or plan.selection is not SelectionKind.SWEEP or not on_gpu:
-            return self.select(indices)
-        length = rounds_to_cover_model(self.layout.num_parameters, plan.count)
-        sweep = SweepIndex(range(indices.size), length, seed, plan.round, self._shard_start)
-        return PreparedSelection(indices.size, ((0, sweep, None),))
+                own_positions = None if positions.size == coordinates.size else torch.from_numpy(positions)
+                segments.append(Segment(storage_index, torch.from_numpy(local[positions]), own_positions))
+        return PreparedSelection(coordinates.size, tuple(segments))
 
     def _select_range(self, coordinates: range) -> PreparedSelection:
         """Convert a range of the model's coordinates into slices of its flat tensors, skipping their padding."""
         spans = self._storage_map
-        indexers: list[tuple[int, slice, slice]] = []
+        segments = []
         first_span = int(np.searchsorted(spans.span_starts, coordinates.start, side="right")) - 1
         for span in range(first_span, len(spans.span_storage)):
             start = max(int(spans.span_starts[span]), coordinates.start)
@@ -274,13 +254,8 @@ class FlatModel:
             if start < stop:
                 shift = int(spans.span_shift[span])
                 positions = slice(start - coordinates.start, stop - coordinates.start)
-                indexers.append((int(spans.span_storage[span]), slice(start + shift, stop + shift), positions))
-        return PreparedSelection(len(coordinates), tuple(indexers))
-
-    @property
-    def is_single_flat_tensor(self) -> bool:
-        """Whether one flat tensor holds all trainable parameters in order, without padding."""
-        return len(self._storage_map.span_storage) == 1
+                segments.append(Segment(int(spans.span_storage[span]), slice(start + shift, stop + shift), positions))
+        return PreparedSelection(len(coordinates), tuple(segments))
 
     def gather(self, selection: PreparedSelection, pool: ArrayPool | None = None) -> HostCopy:
         """Copy the selected values to the host. On a GPU this only queues the copy; `HostCopy.values` waits for it.
@@ -305,28 +280,25 @@ class FlatModel:
             should_pause: Returns whether to yield. It is called between two chunks.
         """
         self.reattach_parameters()
-        for indexer_id, (storage_index, indexer, positions) in enumerate(selection.storage_indexers):
-            storage = self.storages[storage_index]
+        for number, segment in enumerate(selection.segments):
+            storage = self.storages[segment.storage]
             for chunk in iter_index_chunks(
-                storage, indexer, self._sizes.gather_block_size, in_place=out.subtracts_anchor
+                storage, segment, self._sizes.gather_block_size, in_place=out.subtracts_anchor
             ):
-                if (indexer_id or chunk.start) and should_pause():
+                if (number or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()
-                values = read_at(storage, index_for_chunk(indexer, chunk, storage.device)).float()
-                out.add(values, chunk if positions is None else index_for_chunk(positions, chunk))
+                values = read_at(storage, index_for_chunk(segment.indices, chunk, storage.device)).float()
+                out.add(values, chunk if segment.positions is None else index_for_chunk(segment.positions, chunk))
 
     @staticmethod
     def group_indices_by_flat_tensor(selection: PreparedSelection, values: Floats) -> list[Tensor]:
-        """Split the float32 values of the selected coordinates into one tensor per group of indices in `selection`.
+        """Split the float32 values of the selected coordinates into one tensor per segment of `selection`.
 
         The tensors stay in host memory, because many merges can be pending and GPU memory is scarce.
         """
         source = torch.from_numpy(np.require(values, requirements="W"))  # A method may return a read-only view.
-        tensors = []
-        for _, _, positions in selection.storage_indexers:
-            tensors.append(source if positions is None else read_at(source, positions))
-        return tensors
+        return [source if part.positions is None else read_at(source, part.positions) for part in selection.segments]
 
     @property
     def has_float64(self) -> bool:
@@ -337,22 +309,22 @@ class FlatModel:
         """Yield the model's values at the selected coordinates, in chunks of bounded size.
 
         Yields:
-            The float32 values on their device, the number of their group of indices in `selection`, and their slice
-                of that group.
+            The float32 values on their device, the number of their segment in `selection`, and their slice
+                of that segment.
         """
         self.reattach_parameters()
-        for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
-            storage = self.storages[storage_index]
-            for chunk in iter_index_chunks(storage, indexer, self._sizes.merge_block_size):
-                yield read_at(storage, index_for_chunk(indexer, chunk, storage.device)).float(), indexer_id, chunk
+        for number, segment in enumerate(selection.segments):
+            storage = self.storages[segment.storage]
+            for chunk in iter_index_chunks(storage, segment, self._sizes.merge_block_size):
+                yield read_at(storage, index_for_chunk(segment.indices, chunk, storage.device)).float(), number, chunk
 
     def update_values(self, selection: PreparedSelection, update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
         """Replace the selected values by a function of them, and add the same change to optimizers' copies of them.
 
         Args:
             selection: The coordinates to update.
-            update_fn: Takes a chunk's float32 values, the number of their group of indices in `selection`, and their
-                slice of that group. Returns the new values on any device, and may compute them in place.
+            update_fn: Takes a chunk's float32 values, the number of their segment in `selection`, and their
+                slice of that segment. Returns the new values on any device, and may compute them in place.
         """
         for _ in self.update_incrementally(selection, update_fn, lambda: False):
             pass
@@ -369,26 +341,26 @@ class FlatModel:
 
         Args:
             selection: The coordinates to update.
-            update_fn: Takes a chunk's float32 values, the number of their group of indices in `selection`, and their
-                slice of that group. Returns the new values on any device, and may compute them in place.
+            update_fn: Takes a chunk's float32 values, the number of their segment in `selection`, and their
+                slice of that segment. Returns the new values on any device, and may compute them in place.
             should_pause: Returns whether to yield. It is called between two chunks. Resuming checks all parameters,
                 which costs more than a chunk if there are hundreds.
             in_place: Whether `update_fn` makes no temporary copies, which allows larger chunks.
         """
         self.reattach_parameters()
         self.shadow_weights.find_shadow_weights(self.storages)
-        for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
-            storage = self.storages[storage_index]
-            for chunk in iter_index_chunks(storage, indexer, self._sizes.merge_block_size, in_place=in_place):
-                if (indexer_id or chunk.start) and should_pause():
+        for number, segment in enumerate(selection.segments):
+            storage = self.storages[segment.storage]
+            for chunk in iter_index_chunks(storage, segment, self._sizes.merge_block_size, in_place=in_place):
+                if (number or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()
                     self.shadow_weights.find_shadow_weights(self.storages)
-                index = index_for_chunk(indexer, chunk, storage.device)
+                index = index_for_chunk(segment.indices, chunk, storage.device)
                 with torch.no_grad():
                     before = read_at(storage, index).float()
-                    shadows = list(self.shadow_weights.for_storage(storage_index))
-                    after = update_fn(before.clone() if shadows else before, indexer_id, chunk)
+                    shadows = list(self.shadow_weights.for_storage(segment.storage))
+                    after = update_fn(before.clone() if shadows else before, number, chunk)
                     for shadow in shadows:
                         write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
                     write_at(storage, index, after)

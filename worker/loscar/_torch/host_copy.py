@@ -15,7 +15,6 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.bfloat16 import subtract_to_bfloat16
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.worker.effects import BFloat16Bits
-from loscar_core.worker.encoded_vector import EncodedProgress
 
 
 class HostCopy:
@@ -70,7 +69,7 @@ class HostCopy:
         self._finish_copies()
         return (self._values if self._anchor is None else self._values.float()).numpy()
 
-    def raw_values(self) -> Floats | BFloat16Bits | EncodedProgress:
+    def raw_values(self) -> Floats | BFloat16Bits:
         """Return the vector as stored: float32 values, or the bits of bfloat16 differences from the global model."""
         if self._anchor is None:
             return self.values()

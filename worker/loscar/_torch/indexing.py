@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
-
-from loscar._torch.device_indices import sweep_indices_on_device
 
 CPU_DEVICE = torch.device("cpu")
 
@@ -28,42 +27,35 @@ Python code around a chunk of 2^18 values costs as much as its arithmetic.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class SweepIndex:
-    """The coordinates that a round selects, in a form from which a GPU computes them on demand.
+StorageIndex = Tensor | slice
+
+
+class Segment(NamedTuple):
+    """The part of a selection that lies in one storage (flat parameter tensor).
 
     Attributes:
-        groups: The groups of consecutive coordinates. One pseudo-random coordinate is selected from each group.
-        length: Number of coordinates in a group.
-        seed: The run's selection seed.
-        round: The round number.
-        offset: Index in the flat parameter tensor of the first coordinate of group 0.
+        storage: Number of the storage.
+        indices: The selected elements of the storage. A tensor stays in host memory, because many selections can be
+            pending.
+        positions: Positions of these elements in the selection, or None if they are the entire selection.
     """
 
-    groups: range
-    length: int
-    seed: int
-    round: int
-    offset: int
+    storage: int
+    indices: StorageIndex
+    positions: StorageIndex | None = None
 
-
-StorageIndex = Tensor | slice
-StorageIndexer = StorageIndex | SweepIndex
+    @property
+    def size(self) -> int:
+        indices = self.indices
+        return int(indices.stop - indices.start) if isinstance(indices, slice) else indices.numel()
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedSelection:
-    """Coordinates of the model, converted in advance into indices of the flat tensors that hold its parameters.
-
-    Attributes:
-        size: Number of selected coordinates.
-        storage_indexers: Tuples of a flat tensor's number, the selected indices in that tensor, and their positions
-            in the selection (None if they are the entire selection). Index tensors stay in host memory, because many
-            selections can be pending.
-    """
+    """`size` coordinates of the model, converted in advance into indices of the storages that hold its parameters."""
 
     size: int
-    storage_indexers: tuple[tuple[int, StorageIndexer, Tensor | slice | None], ...]
+    segments: tuple[Segment, ...]
 
 
 def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
@@ -87,38 +79,24 @@ def write_at(storage: Tensor, index: StorageIndex, values: Tensor) -> None:
     storage.index_copy_(0, index, values)
 
 
-def _num_indices(indexer: StorageIndexer) -> int:
-    match indexer:
-        case SweepIndex(groups):
-            return len(groups)
-        case slice():
-            return int(indexer.stop - indexer.start)
-        case _:
-            return indexer.numel()
-
-
 def iter_index_chunks(
-    storage: Tensor, indexer: StorageIndexer, max_chunk_size: int, *, in_place: bool = False
+    storage: Tensor, segment: Segment, max_chunk_size: int, *, in_place: bool = False
 ) -> Iterator[slice]:
-    """Yield slices that split the indices in `indexer` into chunks of `max_chunk_size` (possibly larger on a GPU).
+    """Yield slices that split the indices of `segment` into chunks of `max_chunk_size` (possibly larger on a GPU).
 
     Pass `in_place` if the caller makes no temporary copies of a chunk. Chunks that are float32 views of host memory
     are then `IN_PLACE_CHUNK_FACTOR` times as large.
     """
-    size = _num_indices(indexer)
-    if in_place and isinstance(indexer, slice) and storage.is_cpu and storage.dtype is torch.float32:
+    size = segment.size
+    if in_place and isinstance(segment.indices, slice) and storage.is_cpu and storage.dtype is torch.float32:
         max_chunk_size *= IN_PLACE_CHUNK_FACTOR
     step = max_chunk_size if storage.device.type == "cpu" else max(max_chunk_size, MAX_DEVICE_CHUNK_SIZE)
     return (slice(start, min(start + step, size)) for start in range(0, size, step))
 
 
-def index_for_chunk(indexer: StorageIndexer, chunk: slice, device: torch.device = CPU_DEVICE) -> StorageIndex:
-    """Return the part `chunk` of the indices that `indexer` describes, as a slice or a tensor on `device`."""
-    match indexer:
-        case SweepIndex(groups, length, seed, round_, offset):
-            return sweep_indices_on_device(device, groups[chunk], length, seed, round_).add_(offset)
-        case slice():
-            return slice(indexer.start + chunk.start, indexer.start + chunk.stop)
-        case _:
-            covers_all = chunk.start == 0 and chunk.stop >= indexer.numel()
-            return copy_to_device(indexer if covers_all else indexer[chunk], device)
+def index_for_chunk(index: StorageIndex, chunk: slice, device: torch.device = CPU_DEVICE) -> StorageIndex:
+    """Return the part `chunk` of `index`, as a slice or a tensor on `device`."""
+    if isinstance(index, slice):
+        return slice(index.start + chunk.start, index.start + chunk.stop)
+    covers_all = chunk.start == 0 and chunk.stop >= index.numel()
+    return copy_to_device(index if covers_all else index[chunk], device)
