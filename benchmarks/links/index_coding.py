@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks import _bench
-from loscar_core.compression.rice_coding import decode_indices, encode_indices
+from loscar_core.compression.index_coding import decode_indices, encode_indices
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, select
 
 DENSITIES = (1e-4, 1e-3, 1e-2, 1e-1)

@@ -213,7 +213,7 @@ class Contribution:
         checksum: `RoundPlan.checksum` as the worker computed it.
         local_steps: Optimizer steps since the worker's previous contribution.
         overlap_steps: Optimizer steps between the previous contribution and its merge.
-        indices: Rice-coded coordinates of the values.
+        indices: compressed coordinates of the values.
         base: Coordinate to which `indices` are relative.
         total: Number of values in all chunks of the bucket.
         total_steps: The worker's step count when it copied the values.
@@ -555,7 +555,7 @@ class AggregateChunk:
         offset: Position of the chunk's first value in the bucket.
         values: Encoded values. They are empty for unchanged buffers, and for a bucket that a snapshot will cover.
         included: Bitmap of the workers whose contributions the bucket includes. Only its first chunk has it.
-        indices: In a top-k round, the Rice-coded coordinates of the values.
+        indices: In a top-k round, the compressed coordinates of the values.
         base: In a top-k round, the coordinate to which `indices` are relative.
         total: In a top-k round, the number of values in all chunks of the bucket.
     """

@@ -1,7 +1,7 @@
 """Encodes and decodes the buckets of top-k rounds, whose chunks contain indices as well as values.
 
 A top-k bucket is a range of coordinates, of which the sender may send any subset. Each chunk holds the next values in
-coordinate order, with Rice-coded indices relative to its base. The base is the coordinate after the previous chunk's
+coordinate order, with compressed indices relative to its base. The base is the coordinate after the previous chunk's
 last one, or the start of the bucket, so the coordinates always increase. An empty bucket is one chunk without values.
 """
 
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode_view, value_count
-from loscar_core.compression.rice_coding import decode_indices, encode_indices
+from loscar_core.compression.index_coding import decode_indices, encode_indices
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.global_model_replica import Floats
@@ -32,7 +32,7 @@ class SparseChunk:
         base: Coordinate to which the indices are relative.
         total: Number of values in all chunks of the bucket.
         values: The values in the round's wire dtype.
-        indices: The Rice-coded indices.
+        indices: The compressed indices.
     """
 
     offset: int
@@ -62,7 +62,7 @@ def encode_sparse_chunks(
     if not total:
         yield SparseChunk(0, 0, bucket.start, 0, b"", b"")
         return
-    # Rice coding needs at most three bits more than the logarithm of the mean gap.
+    # An index needs up to about three bits more than the logarithm of the mean gap.
     index_bytes = (math.log2(bucket.size / total) + 3) / 8
     base = bucket.start
     sent_values = Bucket(bucket.index, 0, total, alignment=bucket.alignment)

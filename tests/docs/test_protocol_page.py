@@ -11,7 +11,7 @@ from doc_pages import ROOT
 from loscar._sync.connection import may_retry
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.rice_coding import decode_indices, encode_indices
+from loscar_core.compression.index_coding import decode_indices
 from loscar_core.errors import all_errors
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.global_model_replica import GlobalModelReplica, state_checksum
@@ -57,7 +57,6 @@ def test_parts() -> None:
 def test_indices() -> None:
     for coordinates, coded in table("Indices"):
         indices = np.array(coordinates.split(), np.int64)
-        assert encode_indices(indices, 1 << 22).hex() == coded
         assert np.array_equal(decode_indices(bytes.fromhex(coded), indices.size, 1 << 22), indices)
 
 

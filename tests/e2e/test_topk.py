@@ -20,7 +20,7 @@ from safetensors.numpy import load_file
 
 import loscar
 from loscar.session import Session
-from loscar_core.compression.rice_coding import encode_indices
+from loscar_core.compression.index_coding import encode_indices
 from loscar_core.protocol.messages import Contribution
 from loscar_core.server.status import MemberStatus
 

@@ -14,7 +14,7 @@ from doc_pages import ROOT
 
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.rice_coding import encode_indices
+from loscar_core.compression.index_coding import encode_indices
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
@@ -25,7 +25,7 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 RECORDED = {
     "messages": "7790bcdf",
     "values": "6d5a3512",
-    "indices": "fb9d4a83",
+    "indices": "d8863ca5",
     "selections": "734574ae",
     "conversation": "fa312652",
 }
@@ -130,7 +130,7 @@ def current_checksums() -> dict[str, str]:
     samples = {
         "messages": pb.DESCRIPTOR.serialized_pb,
         "values": b"".join(values),
-        "indices": encode_indices(indices, 1 << 22),
+        "indices": zlib.decompress(encode_indices(indices, 1 << 22), -zlib.MAX_WBITS),  # Compressors differ.
         "selections": repr(selections()).encode(),
         "conversation": "".join(map(conversation, (SelectionKind.SWEEP, SelectionKind.TOPK))).encode(),
     }

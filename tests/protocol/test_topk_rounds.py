@@ -15,7 +15,7 @@ from recovery_scenarios import replica_report, server_after_rounds
 from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.rice_coding import encode_indices
+from loscar_core.compression.index_coding import encode_indices
 from loscar_core.errors import (
     ConfigError,
     DivergedError,
@@ -206,7 +206,7 @@ BAD_CONTRIBUTIONS: dict[str, tuple[Callable[[Contribution], Contribution], type[
     "one less": (lambda m: replace(m, total=m.total - 1), MalformedMessageError, "values"),
     "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "no number of"),
     "fewer indices": (lambda m: replace(m, indices=m.indices[:-1]), MalformedMessageError, "ind"),
-    "no indices": (lambda m: replace(m, indices=b""), MalformedMessageError, "parameter"),
+    "no indices": (lambda m: replace(m, indices=b""), MalformedMessageError, "0 bytes of indices"),
     "repeated indices": (
         # Coded gaps cannot be negative, so a repeated index decodes to an index out of range.
         lambda m: replace(m, indices=encode_indices(np.arange(m.total) + 16, 1 << 10)),

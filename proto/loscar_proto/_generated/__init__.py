@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "1bebe6285f57a6be05a64855a898c20dae80f362219d4860008badc0d8884d1a"
+SHA256 = "af8a9e9eb61ef779829dc62ebed5883fce86d3940c08e883ac2bb8033a2daf5f"

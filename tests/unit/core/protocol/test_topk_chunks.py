@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.rice_coding import encode_indices
+from loscar_core.compression.index_coding import encode_indices
 from loscar_core.errors import DivergedError, LoscarError, MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.messages import AggregateChunk
@@ -64,13 +64,13 @@ def test_chunking_adds_little_to_the_size_of_the_indices() -> None:
     chunks = list(encode_sparse_chunks(BUCKET, indices, values, WireDtype.INT8, 1 << 13))
     unchunked_size = len(encode_indices(indices - BUCKET.start, BUCKET.size))
     assert len(chunks) > 20
-    assert sum(len(chunk.indices) for chunk in chunks) < 1.01 * unchunked_size
+    assert sum(len(chunk.indices) for chunk in chunks) < 1.04 * unchunked_size  # Each has its Huffman tables.
 
 
-def test_fully_selected_bucket_needs_one_bit_per_index() -> None:
+def test_fully_selected_bucket_needs_almost_no_bytes_for_its_indices() -> None:
     bucket = Bucket(0, 0, 10_000)
     (chunk,) = encode_sparse_chunks(bucket, np.arange(10_000), np.ones(10_000, np.float32), WireDtype.FLOAT32, 1 << 20)
-    assert len(chunk.indices) == 1 + 10_000 // 8
+    assert len(chunk.indices) < 200
     assert reassemble([chunk], WireDtype.FLOAT32, bucket)[0].size == 10_000
 
 
