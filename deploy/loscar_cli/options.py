@@ -316,8 +316,6 @@ def add_client_security(parser: ArgumentParser) -> None:
     group.add_argument("--token-file", metavar="FILE", type=Path, help="read the token from this file")
     text = "CA certificate of the server, or `system` for the CAs that this machine trusts; enables TLS"
     group.add_argument("--tls-ca", metavar="FILE", type=Path, help=text)
-    group.add_argument("--tls-cert", metavar="FILE", type=Path, help="client certificate, for mutual TLS")
-    group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
     group.add_argument("--insecure", action="store_true", help="allow sending the token to a remote host without TLS")
 
 
@@ -327,7 +325,6 @@ def add_server_security(parser: ArgumentParser) -> None:
     group.add_argument("--token-file", metavar="FILE", type=Path, help="read the token from this file")
     group.add_argument("--tls-cert", metavar="FILE", type=Path, help="server certificate; enables TLS")
     group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
-    group.add_argument("--tls-client-ca", metavar="FILE", type=Path, help="CA certificate for mutual TLS")
     group.add_argument("--insecure", action="store_true", help="accept remote clients without TLS or a token")
     text = "addresses to put in join URLs (default: this machine's outbound address)"
     group.add_argument("--advertise", metavar="HOST[:PORT][,…]", help=text)
@@ -460,10 +457,10 @@ def read_token(args: Namespace) -> str | None:
 def read_client_security(args: Namespace) -> ClientSecurity:
     from loscar_proto.rpc.auth import ClientSecurity
 
-    return ClientSecurity(read_token(args), args.tls_ca, args.tls_cert, args.tls_key, args.insecure)
+    return ClientSecurity(read_token(args), args.tls_ca, args.insecure)
 
 
 def read_server_security(args: Namespace) -> ServerSecurity:
     from loscar_proto.rpc.auth import ServerSecurity
 
-    return ServerSecurity(read_token(args), args.tls_cert, args.tls_key, args.tls_client_ca, args.insecure)
+    return ServerSecurity(read_token(args), args.tls_cert, args.tls_key, args.insecure)

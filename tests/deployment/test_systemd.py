@@ -190,7 +190,7 @@ def test_start_limit_stops_crash_loops_but_not_a_worker_waiting_for_its_server()
 def test_units_train_with_tls_and_survive_sigterm(tmp_path: Path, processes: Processes) -> None:
     """The test runs the units' command lines, with plain directories for credentials and state."""
     credentials = tmp_path / "credentials"
-    make_certificates(credentials, ["127.0.0.1"], ["worker"])
+    make_certificates(credentials, ["127.0.0.1"])
     (credentials / "token").write_text("a long random text\n", encoding="utf-8")
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -230,7 +230,6 @@ def test_units_train_with_tls_and_survive_sigterm(tmp_path: Path, processes: Pro
     restarted.wait_for_output("connected again")
     assert "resuming run" in server.err
     flags = ["--server", listen, "--token-file", str(credentials / "token"), "--tls-ca", str(credentials / "ca.pem")]
-    flags += ["--tls-cert", str(credentials / "worker.pem"), "--tls-key", str(credentials / "worker-key.pem")]
     stop = processes.loscar("stop", *flags)
     assert stop.wait() == 0, stop.err
     assert restarted.wait() == 0, restarted.err

@@ -102,8 +102,7 @@ def test_port_of_another_program_is_reported(processes: Processes, tmp_path: Pat
         (
             "failed to connect to all addresses; last error: UNAVAILABLE: ipv4:127.0.0.1:5: recvmsg:Connection reset "
             "by peer (104)",
-            "127.0.0.1:5: the server closed the connection; it may require TLS or a client certificate "
-            "(Connection reset)",
+            "127.0.0.1:5: the server closed the connection; it may require TLS (Connection reset)",
         ),
         ("Socket closed", "Socket closed"),
         ("anything else", "anything else"),
@@ -131,7 +130,7 @@ def test_tls_to_a_plaintext_server_suggests_both_fixes() -> None:
 
 def test_certificate_that_is_not_yet_valid_suggests_checking_the_clock(processes: Processes, tmp_path: Path) -> None:
     """Either the issuer's clock is days ahead, or this machine's clock is behind."""
-    make_certificates(tmp_path, ["127.0.0.1"], [], starts_in_days=2)
+    make_certificates(tmp_path, ["127.0.0.1"], starts_in_days=2)
     pair = ["--tls-cert", str(tmp_path / "server.pem"), "--tls-key", str(tmp_path / "server-key.pem")]
     server = processes.server(*pair)
     status = processes.loscar("status", "--server", server.address, "--tls-ca", str(tmp_path / "ca.pem"))

@@ -200,7 +200,6 @@ def test_invalid_emulation_option_is_rejected(
         ("--tls-cert DIR/file", "--tls-cert and --tls-key must be given together"),
         ("--tls-cert DIR/file --tls-key DIR/nothing", "--tls-key DIR/nothing: No such file"),
         ("--tls-cert DIR/file --tls-key DIR/file", "are not a matching, unencrypted PEM pair"),
-        ("--tls-client-ca DIR/file", "--tls-client-ca requires --tls-cert and --tls-key, which enable TLS"),
     ],
 )
 def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Path, options: str, message: str) -> None:
@@ -246,7 +245,6 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
         ("--checkpoint DIR/file", "--checkpoint DIR/file is damaged or not a worker's state"),
         ("--tls-ca DIR/no", "--tls-ca DIR/no: No such file"),
         ("--tls-ca DIR/file", "--tls-ca DIR/file contains no PEM certificate"),
-        ("--tls-cert DIR/file --tls-key DIR/file", "--tls-cert requires --tls-ca, which enables TLS"),
     ],
 )
 def test_invalid_worker_option_is_rejected(run_failing: RunFailing, tmp_path: Path, options: str, message: str) -> None:
@@ -332,7 +330,6 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
     assert "port 0 cannot be connected to" in run_failing(3, "link", "--to", "127.0.0.1:0")
     assert "unknown item 'sloth'" in run_failing(3, "link", "sloth", "--to", UNUSED_ADDRESS)
     assert "--server 'x': expected HOST:PORT" in run_failing(3, "status", "--json", "--server", "x")
-    assert "--server-key needs --server-cert" in run_failing(3, "doctor", "--json", "--server-key", tmp_path)
     assert not list(tmp_path.iterdir())
     assert "--churn-every must be greater than 0, got '0s'" in run_failing(
         3, "simulate", "--churn", "0.1", "--churn-every", "0s"
@@ -430,8 +427,8 @@ def test_wrong_token_and_oversized_selection_are_rejected(run_failing: RunFailin
 def test_mismatched_certificates_are_rejected(run_failing: RunFailing, processes: Processes, tmp_path: Path) -> None:
     """The worker does not retry, and does not report the server as unreachable."""
     mine, other = tmp_path / "mine", tmp_path / "other"
-    make_certificates(mine, ["localhost"], [])
-    make_certificates(other, ["localhost"], [])
+    make_certificates(mine, ["localhost"])
+    make_certificates(other, ["localhost"])
     flags = ["--tls-cert", str(mine / "server.pem"), "--tls-key", str(mine / "server-key.pem")]
     secure, plain = processes.server(*flags, wait=False), processes.server()
     secure.wait_listening()

@@ -104,7 +104,7 @@ def test_worker_retries_until_its_server_starts_or_it_times_out(
     assert f"no server at {nowhere} yet (" in lines[0]
     assert lines[0].endswith("): trying for 3 s")
     assert lines[1].startswith(f"loscar: no server at {nowhere} within 3 s: ")
-    assert "the server closed the connection; it may require TLS or a client certificate" in lines[0]
+    assert "the server closed the connection; it may require TLS" in lines[0]
     assert failing.out == patient.out == ""
     # The backoff doubles from 0.25 s, and gRPC connects a few times per attempt. Without it there would be hundreds.
     assert 2 <= connections() <= 30

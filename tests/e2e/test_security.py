@@ -1,4 +1,4 @@
-"""Tests of tokens, TLS and mutual TLS between real processes: admission, error messages and reconnection."""
+"""Tests of tokens and TLS between real processes: admission, error messages and reconnection."""
 
 from __future__ import annotations
 
@@ -40,23 +40,19 @@ FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create valid, expired and wrong-host certificates from one CA, and valid certificates from another CA."""
     directory = tmp_path_factory.mktemp("pki")
-    make_certificates(directory / "good", HOST.split(","), ["w"])
-    make_certificates(directory / "stranger", HOST.split(","), ["w"])
+    make_certificates(directory / "good", HOST.split(","))
+    make_certificates(directory / "stranger", HOST.split(","))
     for name in ("expired", "elsewhere"):
         (directory / name).mkdir()
         for file in ("ca.pem", "ca-key.pem"):
             shutil.copy(directory / "good" / file, directory / name / file)
-    make_certificates(directory / "elsewhere", ["example.org", "10.1.2.3"], [])
-    make_certificates(directory / "expired", HOST.split(","), ["w"], days=-1, starts_in_days=-9)
+    make_certificates(directory / "elsewhere", ["example.org", "10.1.2.3"])
+    make_certificates(directory / "expired", HOST.split(","), days=-1, starts_in_days=-9)
     return directory
 
 
 def as_server(directory: Path) -> list[str]:
     return ["--tls-cert", str(directory / "server.pem"), "--tls-key", str(directory / "server-key.pem")]
-
-
-def as_worker(directory: Path) -> dict[str, Path]:
-    return {"tls_cert": directory / "w.pem", "tls_key": directory / "w-key.pem"}
 
 
 def get_status(address: str, security: ClientSecurity) -> Any:
@@ -202,36 +198,23 @@ def test_tls_mismatches_are_explained_in_one_line(processes: Processes, pki: Pat
     """The cases are expired certificates, a wrong host, a wrong CA, and TLS on one side only."""
     kinds = ("good", "expired", "elsewhere")
     servers = {kind: processes.server(*FLAGS, *as_server(pki / kind), wait=False) for kind in kinds}
-    servers["mutual"] = processes.server(
-        *FLAGS, *as_server(pki / "good"), "--tls-client-ca", str(pki / "good" / "ca.pem"), wait=False
-    )
     servers["plain"] = processes.server(*FLAGS, wait=False)
     for server in servers.values():
         server.wait_listening()
     ca, other = pki / "good" / "ca.pem", pki / "stranger" / "ca.pem"
 
-    def pair(kind: str, name: str = "w") -> dict[str, Path]:
-        return {"certificate": pki / kind / f"{name}.pem", "key": pki / kind / f"{name}-key.pem"}
-
     for kind, security in (
         ("good", ClientSecurity(ca=ca)),
-        ("good", ClientSecurity(ca=ca, **pair("good"))),
-        ("mutual", ClientSecurity(ca=ca, **pair("good"))),
         ("plain", ClientSecurity()),
     ):
         assert get_status(servers[kind].address, security).phase == "waiting"
-    hung_up = "it may require TLS or a client certificate"
+    hung_up = "it may require TLS"
     cases: list[tuple[str, ClientSecurity, type[LoscarError], str]] = [
         ("good", ClientSecurity(ca=other), AuthenticationError, "is not trusted by --tls-ca or the join URL"),
         ("expired", ClientSecurity(ca=ca), AuthenticationError, "or that of its CA, has expired"),
         ("elsewhere", ClientSecurity(ca=ca), AuthenticationError, "is for another name or address"),
         ("plain", ClientSecurity(ca=ca), AuthenticationError, "the server does not speak TLS"),
         ("good", ClientSecurity(), ConnectError, hung_up),
-        ("mutual", ClientSecurity(ca=ca), ConnectError, hung_up),
-        ("mutual", ClientSecurity(ca=ca, **pair("stranger")), ConnectError, hung_up),
-        ("mutual", ClientSecurity(ca=ca, **pair("expired")), ConnectError, hung_up),
-        ("mutual", ClientSecurity(ca=ca, **pair("good", "server")), ConnectError, hung_up),
-        ("mutual", ClientSecurity(), ConnectError, hung_up),
     ]
     for kind, security, error, message in cases:
         with pytest.raises(error, match=re.escape(message)) as raised:
@@ -249,24 +232,22 @@ def test_worker_fails_immediately_on_an_invalid_server_certificate(processes: Pr
     server = processes.server(*FLAGS, *as_server(pki / "expired"))
     with pytest.raises(AuthenticationError, match="expired"):
         loscar.join(server.address, torch.nn.Linear(3, 2), tls_ca=pki / "good" / "ca.pem", connect_timeout_s=600)
-    with pytest.raises(
-        ConnectError, match=r"no server at .* within 1 s: .* it may require TLS or a client certificate"
-    ) as forgotten:
+    with pytest.raises(ConnectError, match=r"no server at .* within 1 s: .* it may require TLS") as forgotten:
         loscar.join(server.address, torch.nn.Linear(3, 2), connect_timeout_s=1)
     assert "add --tls-ca" in forgotten.value.hint
 
 
-def test_worker_reconnects_under_mutual_tls(processes: Processes, pki: Path) -> None:
+def test_worker_reconnects_under_tls(processes: Processes, pki: Path) -> None:
     """The server is killed twice. While it has a different token, the worker is rejected but keeps retrying."""
     listen = free_address()
-    tls = [*as_server(pki / "good"), "--tls-client-ca", str(pki / "good" / "ca.pem"), "--run-name", "mine"]
+    tls = [*as_server(pki / "good"), "--run-name", "mine"]
 
     def start(token: str) -> Server:
         return processes.server(*FLAGS, *tls, "--token", token, listen=listen)
 
     server = start("secret")
     ca = pki / "good" / "ca.pem"
-    member = Member(listen, token="secret", tls_ca=ca, **as_worker(pki / "good"))
+    member = Member(listen, token="secret", tls_ca=ca)
     member.train_until(lambda: member.round >= 3, "rounds")
     server.signal(signal.SIGKILL)
     server.wait()
@@ -283,7 +264,7 @@ def test_worker_reconnects_under_mutual_tls(processes: Processes, pki: Path) -> 
     member.train_until(lambda: member.round >= last_round + 3, "rounds advance")
     assert member.session.reconnects == 1
     assert f"recovering 1:{last_round}" in restarted.err
-    assert get_status(listen, ClientSecurity("secret", ca, *as_worker(pki / "good").values())).term == 2
+    assert get_status(listen, ClientSecurity("secret", ca)).term == 2
     assert member.session.contributions["deferred"] == 0
     member.session.close()
 
@@ -367,16 +348,14 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
-def test_documented_openssl_recipe_gives_mutual_tls(processes: Processes, tmp_path: Path) -> None:
+def test_documented_openssl_recipe_gives_working_certificates(processes: Processes, tmp_path: Path) -> None:
     commands = shown_commands(ROOT / "docs" / "guides" / "networking.md")
     recipe = [line for line in commands if line.startswith("openssl req")]
-    assert len(recipe) == 3
+    assert len(recipe) == 2
     for line in recipe:
         command = processes.shell(line.replace("HOST", "localhost"), tmp_path)
         assert command.wait() == 0, command.err
     ca = tmp_path / "ca.pem"
-    server = processes.server(*FLAGS, *as_server(tmp_path), "--tls-client-ca", str(ca))
+    server = processes.server(*FLAGS, *as_server(tmp_path))
     address = server.address.replace("127.0.0.1", "localhost")
-    assert (
-        get_status(address, ClientSecurity(None, ca, tmp_path / "worker.pem", tmp_path / "worker-key.pem")).round == 0
-    )
+    assert get_status(address, ClientSecurity(None, ca)).round == 0

@@ -14,15 +14,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 PEM = serialization.Encoding.PEM
 
 
-def make_certificates(
-    directory: Path, hosts: list[str], workers: list[str], *, days: int = 365, starts_in_days: int = 0
-) -> None:
-    """Write NAME.pem and NAME-key.pem for `ca`, `server` and each worker.
+def make_certificates(directory: Path, hosts: list[str], *, days: int = 365, starts_in_days: int = 0) -> None:
+    """Write NAME.pem and NAME-key.pem for `ca` and `server`.
 
     Args:
-        folder: Output directory. If it already contains a CA, that CA signs the new certificates.
+        directory: Output directory. If it already contains a CA, that CA signs the new certificates.
         hosts: Host names and IP addresses for the server's certificate.
-        workers: Names of the client certificates.
         days: Number of days from now until the certificates expire. May be negative.
         starts_in_days: Number of days from now until the certificates become valid. May be negative.
     """
@@ -56,9 +53,6 @@ def make_certificates(
         issue("ca", x509.KeyUsage(False, False, False, False, False, True, True, False, False))
     server_names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
     issue("server", x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), server_names)
-    for worker in workers:
-        worker_names = x509.SubjectAlternativeName([x509.DNSName(worker)])
-        issue(worker, x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), worker_names)
 
 
 def _common_name(name: str) -> x509.Name:

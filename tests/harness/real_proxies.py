@@ -81,7 +81,7 @@ class RealProxies:
     def __init__(self, processes: Processes, directory: Path) -> None:
         self._processes = processes
         self._directory = directory
-        make_certificates(directory, ["localhost", "127.0.0.1"], [])
+        make_certificates(directory, ["localhost", "127.0.0.1"])
         self.ca = directory / "ca.pem"
         pair = [(directory / name).read_text() for name in ("server.pem", "server-key.pem")]
         self._identity = self._write("identity.pem", "".join(pair))

@@ -130,8 +130,6 @@ def join(
     extra_buffers: Iterable[str] = (),
     sync_frozen: bool = True,
     tls_ca: Path | str | None = None,
-    tls_cert: Path | str | None = None,
-    tls_key: Path | str | None = None,
     insecure: bool = False,
     connect_timeout_s: float = 60.0,
     server_timeout_s: float = 600.0,
@@ -171,8 +169,6 @@ def join(
             adapters whose base model has a different precision on some machines. All workers must pass the same value.
         tls_ca: PEM file of the certificate authority that signed the server's certificate, or "system" for the CAs that
             this machine trusts, which `SSL_CERT_FILE` can replace. Enables TLS.
-        tls_cert: PEM file of this worker's certificate, for mutual TLS.
-        tls_key: PEM file of the private key for `tls_cert`.
         insecure: Whether the token may be sent to another machine without TLS.
         connect_timeout_s: Seconds to keep trying to reach a server at the start.
         server_timeout_s: Seconds to keep reconnecting after a lost connection. Training continues meanwhile.
@@ -235,8 +231,6 @@ def join(
     security = ClientSecurity(
         token if token is not None else os.environ.get("LOSCAR_TOKEN"),
         Path(tls_ca) if tls_ca else None,
-        Path(tls_cert) if tls_cert else None,
-        Path(tls_key) if tls_key else None,
         insecure,
     )
     for address in chain.from_iterable(addresses):

@@ -18,34 +18,30 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import install_hint
 from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
-from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, ResourceError, VersionMismatchError
+from loscar_core.errors import ConfigError, LoscarError, ResourceError, VersionMismatchError
 from loscar_core.units import format_bytes
 from loscar_proto.system import require_unix
-from loscar_proto.system.files import is_accessible_to_others
 
 if TYPE_CHECKING:
     from loscar_proto.rpc.auth import ClientSecurity
 
 MIN_FREE_DISK_BYTES = 1 << 30
-EXPIRY_WARNING_DAYS = 14
 
 
 class CheckWarning(Exception):
-    """Raised by a check that passed but found a possible problem, such as a certificate that expires soon."""
+    """Raised by a check that passed but found a possible problem, such as little free disk space."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--server", metavar="HOST:PORT", help="check that this server is reachable")
     parser.add_argument("--listen", metavar="HOST:PORT", help="check that a server can listen on this address")
-    parser.add_argument("--server-cert", metavar="FILE", type=Path, help="check this server certificate")
-    parser.add_argument("--server-key", metavar="FILE", type=Path, help="check that this key matches --server-cert")
     parser.add_argument("--task", help="check that this task and its data can be loaded")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory with the task's data")
     parser.add_argument("--output", metavar="DIR", type=Path, help="check that this directory is writable")
@@ -74,13 +70,7 @@ def run(args: Namespace) -> int:
 
 def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     """Yield the name and function of each check that the command line requests."""
-    from loscar_proto.rpc.auth import SYSTEM_CA
-    from loscar_proto.system.ca_store import read_system_cas
-
     security = options.read_client_security(args)
-    ca_file = None if args.tls_ca == SYSTEM_CA else args.tls_ca
-    if args.server_key is not None and args.server_cert is None:
-        raise ConfigError("--server-key needs --server-cert, the certificate to check it against")
     yield (
         "loscar",
         lambda: f"{metadata.version('loscar')}, protocol {PROTOCOL_VERSION}, Python {sys.version.split()[0]}",
@@ -89,14 +79,6 @@ def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     yield "torch", check_torch
     if args.listen is not None:
         yield "listen", lambda: check_listen_address(args.listen)
-    if args.server_cert is not None:
-        yield "server certificate", lambda: check_certificate(args.server_cert, args.server_key, ca_file)
-    if ca_file is not None:
-        yield "authority", lambda: check_certificate(ca_file)
-    elif args.tls_ca is not None:
-        yield "authority", lambda: f"the system trusts {len(read_system_cas())} certificate authorities"
-    if args.tls_cert is not None:
-        yield "client certificate", lambda: check_certificate(args.tls_cert, args.tls_key)
     if args.server is not None or os.environ.get("LOSCAR_JOIN"):
         yield "server", lambda: check_server(args.server, security)
     if args.task is not None:
@@ -140,48 +122,6 @@ def check_listen_address(address: str) -> str:
     require_unix("`loscar server`")
     check_port_free(*parse_address(address, "--listen"))
     return f"{address} is free"
-
-
-def check_certificate(path: Path, key: Path | None = None, ca: Path | None = None) -> str:
-    """Check that the PEM certificate at `path` is valid now, matches `key` and was signed by `ca`, if given."""
-    import datetime
-
-    from cryptography import x509
-    from cryptography.exceptions import InvalidSignature
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
-    cert = _load_pem(path, x509.load_pem_x509_certificate, "certificate")
-    if key is not None:
-        private_key = _load_pem(key, lambda data: load_pem_private_key(data, None), "key without a password")
-        if private_key.public_key() != cert.public_key():
-            raise ConfigError(f"{key} does not belong to {path}")
-    if ca is not None:
-        try:
-            cert.verify_directly_issued_by(_load_pem(ca, x509.load_pem_x509_certificate, "certificate"))
-        except (ValueError, TypeError, InvalidSignature):
-            raise AuthenticationError(f"{path} was not signed by {ca}") from None
-    now = datetime.datetime.now(datetime.timezone.utc)
-    remaining = cert.not_valid_after_utc - now
-    if cert.not_valid_before_utc > now:
-        since = f"{cert.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
-        raise AuthenticationError(f"{path} is valid only from {since}: is the clock right?")
-    if remaining.total_seconds() <= 0:
-        raise AuthenticationError(f"{path} expired on {cert.not_valid_after_utc:%Y-%m-%d}")
-    text = f"{path} is valid for {remaining.days} more days"
-    if key is not None and is_accessible_to_others(key):
-        raise CheckWarning(f"{text}; {key} can be read by others: chmod 600 {key}")
-    if remaining.days < EXPIRY_WARNING_DAYS:
-        raise CheckWarning(text)
-    return text
-
-
-def _load_pem(path: Path, load: Callable[[bytes], Any], description: str) -> Any:
-    try:
-        return load(path.read_bytes())
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from None
-    except (ValueError, TypeError):
-        raise ConfigError(f"{path} contains no {description}") from None
 
 
 def check_server(target: str | None, security: ClientSecurity) -> str:

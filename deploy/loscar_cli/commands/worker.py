@@ -92,9 +92,10 @@ def run(args: Namespace) -> int:
             run_dir.write_options(args)
         values["result"] = values["result"] or run_dir.worker_result(values["name"])
         values["rounds_log"] = values["rounds_log"] or run_dir.worker_rounds(values["name"])
-    security = {name: getattr(args, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
     run_id = run_id_from_name(args.run_name) if options.reject_empty("--run-name", args.run_name) else b""
-    worker = WorkerOptions(**values, **security, token=options.read_token(args), run_id=run_id)
+    worker = WorkerOptions(
+        **values, tls_ca=args.tls_ca, insecure=args.insecure, token=options.read_token(args), run_id=run_id
+    )
     if worker.name is not None:
         log_format.set_context(worker=worker.name)
     if run_id:
@@ -140,7 +141,8 @@ def run_command(args: Namespace) -> int:
     join_options: dict[str, Any] = options.read_dataclass_options(WorkerOptions, args, *COMMAND_OPTIONS)
     servers = join_options.pop("servers")
     join_options["metadata"] = parse_metadata(join_options["metadata"])
-    join_options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}
+    if args.tls_ca is not None:
+        join_options["tls_ca"] = str(args.tls_ca)
     with tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True) as temp_dir:
         joined_marker = Path(temp_dir) / "joined"
         attach_config = {

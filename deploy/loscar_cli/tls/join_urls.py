@@ -158,8 +158,6 @@ def format_connection_help(listening: str, security: ServerSecurity) -> tuple[st
     options = ["--server", advertised_addresses(listening, None)]
     if security.certificate is not None:
         options += ["--tls-ca", "ca.pem"]
-    if security.client_ca is not None:
-        options += ["--tls-cert", "NAME.pem", "--tls-key", "NAME-key.pem"]
     if security.token is not None:
         options += ["--token-file", "token"]
     is_local = is_loopback(parse_address(listening, "--listen")[0])

@@ -28,22 +28,12 @@ class ClientSecurity:
     Attributes:
         token: Bearer token of the run, or None.
         ca: PEM file of the CA that signed the server's certificate, `SYSTEM_CA`, or None to connect without TLS.
-        certificate: PEM file of the client's certificate, for mutual TLS.
-        key: PEM file of the client's private key, for mutual TLS.
         insecure: Whether the token may be sent to another machine without TLS.
     """
 
     token: str | None = None
     ca: Path | None = None
-    certificate: Path | None = None
-    key: Path | None = None
     insecure: bool = False
-
-    def __post_init__(self) -> None:
-        if (self.certificate is None) != (self.key is None):
-            raise ConfigError("--tls-cert and --tls-key must be given together")
-        if self.certificate is not None and self.ca is None:
-            raise ConfigError("--tls-cert requires --tls-ca, which enables TLS")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,21 +44,17 @@ class ServerSecurity:
         token: Bearer token that clients must present, a verifier of the tokens in join URLs, or None to admit all.
         certificate: PEM file of the server's certificate, or None to serve without TLS.
         key: PEM file of the server's private key.
-        client_ca: PEM file of the CA that signs client certificates, which enables mutual TLS.
         insecure: Whether the server may listen on a public address without TLS and a token.
     """
 
     token: str | JoinUrlIssuer | None = None
     certificate: Path | None = None
     key: Path | None = None
-    client_ca: Path | None = None
     insecure: bool = False
 
     def __post_init__(self) -> None:
         if (self.certificate is None) != (self.key is None):
             raise ConfigError("--tls-cert and --tls-key must be given together")
-        if self.client_ca is not None and self.certificate is None:
-            raise ConfigError("--tls-client-ca requires --tls-cert and --tls-key, which enable TLS")
 
 
 def check_server_security(host: str, security: ServerSecurity) -> str | None:
@@ -97,8 +83,6 @@ def check_server_security(host: str, security: ServerSecurity) -> str | None:
             "without TLS: clients need the token, but anyone who can read the traffic sees the token and the data; "
             "use a trusted network, or a proxy that terminates TLS"
         )
-    if security.token is None and security.client_ca is not None:
-        return "without a token: anyone who has a client certificate has full access"
     return f"without {missing}: anyone who can connect has full access" if missing else None
 
 
@@ -134,19 +118,16 @@ def read_key_pair(key: Path, certificate: Path) -> tuple[bytes, bytes]:
     return pair
 
 
-def read_ca(path: Path, option: str) -> bytes:
-    """Return the contents of a CA file. Raises `ConfigError`, naming `option`, if it holds no PEM certificate."""
-    data = _read_file(path, option)
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cafile=path)
-    except ssl.SSLError:
-        raise ConfigError(f"{option} {path} contains no PEM certificate") from None
-    return data
-
-
 def read_trusted_cas(ca: Path) -> bytes:
     """Return the PEM certificates that a value of `--tls-ca` selects. Raises `ConfigError` if there are none."""
-    return b"\n".join([*read_system_cas(), b""]) if ca == SYSTEM_CA else read_ca(ca, "--tls-ca")
+    if ca == SYSTEM_CA:
+        return b"\n".join([*read_system_cas(), b""])
+    data = _read_file(ca, "--tls-ca")
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cafile=ca)
+    except ssl.SSLError:
+        raise ConfigError(f"--tls-ca {ca} contains no PEM certificate") from None
+    return data
 
 
 def call_metadata(security: ClientSecurity) -> list[tuple[str, str]]:

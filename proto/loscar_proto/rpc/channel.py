@@ -20,7 +20,6 @@ from loscar_proto.rpc.auth import (
     ServerSecurity,
     call_metadata,
     check_client_security,
-    read_ca,
     read_key_pair,
     read_trusted_cas,
 )
@@ -217,10 +216,7 @@ def _open_channel(target: str, security: ClientSecurity, options: GrpcOptions) -
     check_client_security(target, security)
     if security.ca is None:
         return grpc.aio.insecure_channel(target, options=options)
-    key = certificate = None
-    if security.key is not None and security.certificate is not None:
-        key, certificate = read_key_pair(security.key, security.certificate)
-    credentials = grpc.ssl_channel_credentials(read_trusted_cas(security.ca), key, certificate)
+    credentials = grpc.ssl_channel_credentials(read_trusted_cas(security.ca))
     return grpc.aio.secure_channel(target, credentials, options=options)
 
 
@@ -234,8 +230,6 @@ def add_port(server: grpc.aio.Server, address: str, security: ServerSecurity) ->
     if security.certificate is None or security.key is None:
         port: int = server.add_insecure_port(address)
         return port
-    pair = read_key_pair(security.key, security.certificate)
-    client_ca = read_ca(security.client_ca, "--tls-client-ca") if security.client_ca else None
-    credentials = grpc.ssl_server_credentials([pair], client_ca, require_client_auth=client_ca is not None)
+    credentials = grpc.ssl_server_credentials([read_key_pair(security.key, security.certificate)])
     secure_port: int = server.add_secure_port(address, credentials)
     return secure_port

@@ -26,8 +26,8 @@ _TRANSIENT_CODES = {
     grpc.StatusCode.OK,
 }
 TLS_HINT = (
-    "if the server uses TLS, pass its join URL with --join, or add --tls-ca (and --tls-cert, --tls-key for mutual "
-    "TLS). Behind a proxy or a tunnel, check that the server runs, and add --tls-ca system if the proxy terminates TLS"
+    "if the server uses TLS, pass its join URL with --join, or add --tls-ca. Behind a proxy or a tunnel, check "
+    "that the server runs, and add --tls-ca system if the proxy terminates TLS"
 )
 UNTRUSTED_HINT = (
     "pass --tls-ca system for a certificate from a public CA, or else the CA's file. A proxy must also send its "
@@ -54,7 +54,7 @@ _TLS_FAILURES = {
     ),
 }
 """Explanation and hint for failed TLS handshakes, keyed by a substring of gRPC's details. Retrying does not help."""
-CONNECTION_CLOSED_MESSAGE = "the server closed the connection; it may require TLS or a client certificate"
+CONNECTION_CLOSED_MESSAGE = "the server closed the connection; it may require TLS"
 NOT_GRPC_MESSAGE = "the program on this port does not speak gRPC: is it another program's port? It may also require TLS"
 _CONNECT_FAILURES = {
     "Connection refused": "nothing listens there",

@@ -86,8 +86,3 @@ def lock_exclusively(descriptor: int) -> None:
         import fcntl
 
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
-def is_accessible_to_others(path: Path) -> bool:
-    """Return whether a file's mode lets other users access it. Always False on Windows, which has no such modes."""
-    return sys.platform != "win32" and bool(path.stat().st_mode & 0o077)

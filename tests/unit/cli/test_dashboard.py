@@ -179,8 +179,8 @@ def test_connection_help_lists_options_without_secrets(tmp_path: Path) -> None:
     )
     assert options == "--join JOIN_URL"
     assert remark.endswith(f"loscar invite {tmp_path} on the server's machine.")
-    assert format_connection_help("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path, tmp_path)) == (
-        "--server 10.1.2.3:5 --tls-ca ca.pem --tls-cert NAME.pem --tls-key NAME-key.pem --token-file token", ""
+    assert format_connection_help("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path)) == (
+        "--server 10.1.2.3:5 --tls-ca ca.pem --token-file token", ""
     )  # fmt: skip
     options, remark = format_connection_help("127.0.0.1:5", ServerSecurity())
     assert options == "--server 127.0.0.1:5"
@@ -219,16 +219,12 @@ def test_join_url_grants_access_until_revoked(tmp_path: Path) -> None:
         assert get(url, "/state.json", tls=context, **auth_header).status == 401
 
 
-def test_dashboard_uses_mutual_tls_of_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dashboard_uses_certificate_of_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "HANDSHAKE_TIMEOUT_S", 10 * DEADLINE_S)
-    make_certificates(tmp_path, ["127.0.0.1"], ["w"])
-    files = {"certificate": "server.pem", "key": "server-key.pem", "client_ca": "ca.pem"}
-    with serve_dashboard(ServerSecurity(**{name: tmp_path / file for name, file in files.items()})) as (url, _):  # type: ignore[arg-type]
+    make_certificates(tmp_path, ["127.0.0.1"])
+    with serve_dashboard(ServerSecurity(None, tmp_path / "server.pem", tmp_path / "server-key.pem")) as (url, _):
         assert url.startswith("https://")
         context = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
-        with pytest.raises((ssl.SSLError, ConnectionError)):  # Mutual TLS requires a client certificate.
-            get(url, "/", tls=context)
-        context.load_cert_chain(tmp_path / "w.pem", tmp_path / "w-key.pem")
         assert get(url, "/", tls=context).status == 200
         assert send_raw(url, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") == b"", "plain HTTP must not be served"
         with contextlib.ExitStack() as stack:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import importlib.util
 import json
-import shutil
 import socket
 from collections.abc import Callable, Iterator
 from importlib import metadata
@@ -17,7 +16,7 @@ from certificates import make_certificates
 from processes import Processes
 
 from loscar_cli.commands import doctor
-from loscar_cli.commands.doctor import CheckWarning, check_certificate
+from loscar_cli.commands.doctor import CheckWarning
 from loscar_cli.main import main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
@@ -53,11 +52,8 @@ def run_check(capsys: pytest.CaptureFixture[str]) -> RunCheck:
 @pytest.fixture(scope="module")
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("pki")
-    make_certificates(directory / "good", ["127.0.0.1"], ["w"])
-    make_certificates(directory / "other", ["127.0.0.1"], [])
-    make_certificates(directory / "soon", ["127.0.0.1"], [], days=7)
-    make_certificates(directory / "past", ["127.0.0.1"], [], days=-1, starts_in_days=-9)
-    make_certificates(directory / "future", ["127.0.0.1"], [], starts_in_days=2)
+    make_certificates(directory / "good", ["127.0.0.1"])
+    make_certificates(directory / "other", ["127.0.0.1"])
     return directory
 
 
@@ -107,54 +103,6 @@ def test_listen_check_reports_unusable_addresses(run_check: RunCheck, taken_port
     assert elsewhere["exit_code"] == 10
     assert "Cannot assign requested address" in elsewhere["text"]
     assert run_check("listen", "--listen", "nonsense")["exit_code"] == 3
-
-
-def test_certificate_check_reports_each_problem(run_check: RunCheck, pki: Path, tmp_path: Path) -> None:
-    def check_pair(variant: str, *more: object, key: str = "") -> dict[str, Any]:
-        flags = [
-            "--server-cert",
-            pki / variant / "server.pem",
-            "--server-key",
-            pki / (key or variant) / "server-key.pem",
-        ]
-        return run_check("server certificate", *flags, *more)
-
-    good = check_pair("good", "--tls-ca", pki / "good" / "ca.pem")
-    assert good["state"] == "ok"
-    assert "is valid for 364 more days" in good["text"]
-    assert check_pair("soon")["state"] == "warning"
-    for variant, message in (("past", "expired on 2"), ("future", "is valid only from 2")):
-        finding = check_pair(variant)
-        assert finding["exit_code"] == 11
-        assert f"{variant}/server.pem {message}" in finding["text"]
-    swapped = check_pair("good", key="other")
-    assert swapped["exit_code"] == 3
-    assert "other/server-key.pem does not belong to" in swapped["text"]
-    wrong_ca = check_pair("good", "--tls-ca", pki / "other" / "ca.pem")
-    assert wrong_ca["exit_code"] == 11
-    assert "good/server.pem was not signed by" in wrong_ca["text"]
-    missing = run_check("server certificate", "--server-cert", pki / "nothing.pem")
-    assert missing["exit_code"] == 3
-    assert missing["text"].startswith(f"{pki}/nothing.pem: No such file or directory; ")
-    keys = run_check("server certificate", "--server-cert", pki / "good" / "server-key.pem")
-    assert keys["exit_code"] == 3
-    assert "server-key.pem contains no certificate" in keys["text"]
-    reverse = ["--server-cert", pki / "good" / "server.pem", "--server-key", pki / "good" / "server.pem"]
-    assert "server.pem contains no key without a password" in run_check("server certificate", *reverse)["text"]
-
-
-def test_client_certificate_and_authority_are_checked(run_check: RunCheck, pki: Path) -> None:
-    client_flags = ["--tls-cert", pki / "good" / "w.pem", "--tls-key", pki / "good" / "w-key.pem"]
-    assert run_check("client certificate", *client_flags, "--tls-ca", pki / "good" / "ca.pem")["state"] == "ok"
-    assert run_check("authority", *client_flags, "--tls-ca", pki / "past" / "ca.pem")["exit_code"] == 11
-
-
-def test_key_readable_by_others_causes_warning(pki: Path, tmp_path: Path) -> None:
-    pair = [Path(shutil.copy(pki / "good" / name, tmp_path)) for name in ("server.pem", "server-key.pem")]
-    assert "is valid for" in check_certificate(*pair)
-    pair[1].chmod(0o640)
-    with pytest.raises(CheckWarning, match=r"server-key\.pem can be read by others: chmod 600"):
-        check_certificate(*pair)
 
 
 @pytest.mark.slow

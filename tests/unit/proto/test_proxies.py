@@ -240,7 +240,7 @@ def test_join_url_connects_through_proxy_with_credentials(
 
 
 def test_join_url_at_tls_proxy_suggests_passthrough(tmp_path: Path) -> None:
-    make_certificates(tmp_path, ["127.0.0.1"], [])
+    make_certificates(tmp_path, ["127.0.0.1"])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "server.pem", tmp_path / "server-key.pem")
     names = []
@@ -257,7 +257,7 @@ def test_join_url_at_tls_proxy_suggests_passthrough(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_system_cas_are_trusted(processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("good", "other"):
-        make_certificates(tmp_path / name, ["127.0.0.1"], [])
+        make_certificates(tmp_path / name, ["127.0.0.1"])
     good = tmp_path / "good"
     server = processes.server("--tls-cert", str(good / "server.pem"), "--tls-key", str(good / "server-key.pem"))
     monkeypatch.setattr(ca_store, "SYSTEM_BUNDLES", (str(good / "ca.pem"),))
@@ -284,7 +284,6 @@ def test_warning_about_missing_tls_or_token_says_who_has_access() -> None:
     pem = Path("some.pem")
     for security, expected in (
         (ServerSecurity("t", insecure=True), "without TLS: clients need the token"),
-        (ServerSecurity(None, pem, pem, pem, insecure=True), "anyone who has a client certificate"),
         (ServerSecurity(None, pem, pem, insecure=True), "anyone who can connect"),
     ):
         assert expected in str(check_server_security("0.0.0.0", security))

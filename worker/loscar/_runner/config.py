@@ -22,8 +22,6 @@ class WorkerOptions:
         run_id: The 16-byte ID of the run to join, or empty to join any run.
         token: The run's access token.
         tls_ca: The certificate of the authority that signed the server's certificate, or `system`.
-        tls_cert: The worker's certificate, for mutual TLS.
-        tls_key: The private key of `tls_cert`.
         insecure: Whether the token may be sent to another machine without TLS.
     """
 
@@ -87,8 +85,6 @@ class WorkerOptions:
     run_id: bytes = b""
     token: str | None = None
     tls_ca: Path | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
     insecure: bool = False
 
 

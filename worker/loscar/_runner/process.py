@@ -65,7 +65,7 @@ OUTPUT_OPTIONS = ("result", "rounds_log", "save_model", "save_local_model", "che
 
 JOIN_OPTIONS = (
     *("token", "name", "slot", "local_steps", "sync_interval_s", "overlap_steps"),
-    *("tls_ca", "tls_cert", "tls_key", "insecure", "connect_timeout_s", "server_timeout_s", "max_bandwidth"),
+    *("tls_ca", "insecure", "connect_timeout_s", "server_timeout_s", "max_bandwidth"),
 )
 """Options that are passed on to `loscar.join`."""
 

@@ -93,15 +93,12 @@ def _log_failure(task: asyncio.Task[None]) -> None:
 
 
 def _make_tls_context(security: ServerSecurity) -> ssl.SSLContext | None:
-    """Return a TLS context with the gRPC server's certificate and client CA, or None if the server has no TLS."""
+    """Return a TLS context with the gRPC server's certificate, or None if the server has no TLS."""
     if security.certificate is None or security.key is None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         context.load_cert_chain(security.certificate, security.key, password="")
-        if security.client_ca is not None:
-            context.load_verify_locations(cafile=security.client_ca)
-            context.verify_mode = ssl.CERT_REQUIRED
     except OSError as error:  # Includes ssl.SSLError.
         raise ConfigError(f"{OPTION_FLAG}: the TLS files cannot be used: {error.strerror or error}") from None
     return context
