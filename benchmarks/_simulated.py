@@ -74,10 +74,12 @@ def simulate(
         overlap_steps=overlap_steps,
         rounds=rounds,
         final_round=FinalRound.NONE,
-        eval_every=eval_every,
     )
     links = (LinkSpec.parse(link),) * workers
-    result = Simulation(SimulationPlan(task, config, workers, links, tuple(step_s or [1.0] * workers), partition)).run()
+    step_times = tuple(step_s or [1.0] * workers)
+    result = Simulation(
+        SimulationPlan(task, config, workers, links, step_times, partition, eval_every=eval_every)
+    ).run()
     return Outcome(result, *average(task, result, train_loss))
 
 
@@ -99,7 +101,6 @@ def simulate_method(
     values = {
         "seed": seed,
         "rounds": rounds,
-        "eval_every": eval_every,
         "final_round": FinalRound.NONE,
         "method": chosen.to_spec(),
         "aggregation": Aggregation.MEAN,
@@ -107,7 +108,7 @@ def simulate_method(
     }
     config = RunConfig(**apply_method_config(chosen, values, list(settings)))
     links = (LinkSpec.parse("none"),) * workers
-    return Simulation(SimulationPlan(task, config, workers, links, (1e-3,) * workers)).run()
+    return Simulation(SimulationPlan(task, config, workers, links, (1e-3,) * workers, eval_every=eval_every)).run()
 
 
 def average(task: Task, result: SimulationResult, train_loss: bool = True) -> tuple[float, float, float]:

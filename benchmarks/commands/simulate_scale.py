@@ -16,10 +16,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from loscar_lab.simulator.batched_steps import BatchedSgd
+
 from benchmarks import _bench
 from loscar._runner.trainer import Trainer
 from loscar_lab.commands.simulate import add_arguments, simulation_plan
-from loscar_lab.simulator.batched_steps import BatchedSgd
 from loscar_lab.simulator.simulator import Simulation
 
 MIN_SPEEDUP, MAX_LARGE_RUN_S = 10, 120

@@ -156,9 +156,7 @@ def train(name: str, mode: OuterStepMode, seed: int, data_dir: Path | None) -> d
     )
     schedule = None if case.has_constant_rate else lambda _, done: lr_at(done, task.lr)
     fleet = Fleet((1,) * case.workers)
-    run = FleetSimulation(
-        task, fleet, config, STEP_S, "rtt=5ms", schedule, partition=case.partition, separate_steps=True
-    )
+    run = FleetSimulation(task, fleet, config, STEP_S, "rtt=5ms", schedule, partition=case.partition)
     losses = {name: run.evaluate().loss}
     if isinstance(task, FineTuning):
         with torch.no_grad():

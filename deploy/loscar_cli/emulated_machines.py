@@ -34,7 +34,7 @@ class EmulatedMachines:
 def read_machines(args: Namespace) -> EmulatedMachines:
     """Parse `--batch-size` and the options declared by `options.add_emulated_worker_options`.
 
-    This also sets the defaults in `args` that depend on other options: `duration`, `eval_every` and `slowdown`.
+    This also sets the defaults in `args` that depend on other options: `duration` and `slowdown`.
 
     Raises:
         ConfigError: If a value is invalid, or a list does not match the number of workers.
@@ -43,8 +43,6 @@ def read_machines(args: Namespace) -> EmulatedMachines:
 
     if args.rounds is None and args.duration is None and args.max_steps is None:
         args.duration = "30s"
-    if args.target_loss is not None and args.eval_every == "0":
-        args.eval_every = "5"
     count = parse_int("--workers", args.workers, 1)
     args.slowdown = args.slowdown or ("1,1,1,2" if count == 4 else "1")
     sizes = None if args.batch_size is None else split_per_worker("--batch-size", args.batch_size, count)

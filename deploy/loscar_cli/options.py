@@ -43,6 +43,7 @@ class DefaultOptionValue(str):
 
 
 DEFAULT_LINK = "rtt=100ms,rate=20mbit"
+DEFAULT_EVAL_EVERY = 5
 _MAX_DURATION_S = 1e9
 FULL_SYNC_FRACTION = 0.05
 """Maximum fraction of all transferred values that may be spent on full syncs before checkpoints."""
@@ -368,7 +369,9 @@ def add_emulated_worker_options(parser: ArgumentParser, *, link: bool = True) ->
     group.add_argument("--step-time", metavar="TIME", default=DefaultOptionValue("10ms"), help=text)
     text = "device for all or for each worker: cpu, cuda, cuda:1 or auto"
     group.add_argument("--device", metavar="NAME[,NAME…]", default=DefaultOptionValue("cpu"), help=text)
-    group.add_argument("--target-loss", metavar="L", help="stop when the average model reaches this test loss")
+    group.add_argument("--target-loss", metavar="L", help="stop when the model reaches this test loss")
+    text = "test the model every N rounds; 0 disables this (default: 5 with --target-loss, else 0)"
+    group.add_argument("--eval-every", metavar="N", help=text)
 
 
 def add_tracker_options(parser: ArgumentParser) -> None:
@@ -386,6 +389,16 @@ def add_tracker_options(parser: ArgumentParser) -> None:
 
 def read_target_loss(args: Namespace) -> float | None:
     return None if args.target_loss is None else parse_float("--target-loss", args.target_loss)
+
+
+def read_eval_every(args: Namespace) -> int:
+    """Return the number of rounds between two evaluations, or 0 if the run has none."""
+    if args.eval_every is None:
+        return 0 if args.target_loss is None else DEFAULT_EVAL_EVERY
+    eval_every = parse_int("--eval-every", args.eval_every)
+    if eval_every == 0 and args.target_loss is not None:
+        raise ConfigError("--target-loss needs evaluations, but --eval-every 0 disables them")
+    return eval_every
 
 
 def read_run_config(args: Namespace) -> RunConfig:

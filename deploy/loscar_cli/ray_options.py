@@ -50,7 +50,7 @@ def read_ray_options(args: Namespace) -> RayOptions | None:
         raise ConfigError(f"--working-dir {ray.working_dir} is not a directory")
     if not isinstance(args.link, options.DefaultOptionValue) and set(args.link.split(";")) != {"none"}:
         raise ConfigError("--link is not supported on a Ray cluster: its nodes use their real network")
-    if args.target_loss is not None or args.eval_every != "0":
+    if args.target_loss is not None or args.eval_every is not None:
         raise ConfigError("--target-loss and --eval-every need the workers to run on this machine")
     if args.dashboard is not None and not os.environ.get("LOSCAR_TOKEN"):
         raise ConfigError("--dashboard on a Ray cluster requires a token: set LOSCAR_TOKEN")

@@ -1,4 +1,4 @@
-"""Measures the width of the minimum around a run's mean model (Inverse Mean Valley), and plots the loss around it.
+"""Measures the width of the minimum around a run's mean model (Inverse Mean Valley).
 
 The DPPF paper (arXiv 2507.20424) relates the width of a minimum to generalization; this measure is reconstructed from
 it. Let x_A be the mean of the workers' last local models x_i. For each worker, find the distance from x_A in the
@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
@@ -22,14 +21,12 @@ from typing_extensions import Self
 
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import Task
-from loscar_cli.extras import require_package
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.errors import ConfigError, DataMissingError
 
 DEFAULT_LOSS_GROWTH_FACTOR = 2.0
 MAX_LINE_SEARCH_DOUBLINGS = 40
 RELATIVE_TOLERANCE = 1e-3
-GRID_SIZE = 25
 Vector = NDArray[np.float32]
 
 
@@ -83,7 +80,9 @@ class LossLandscape:
             ConfigError: If a model does not belong to `task`.
         """
         if not workers:
-            raise DataMissingError("the run directory has no workers' models").with_hint("run with --keep-models")
+            raise DataMissingError("the run directory has no workers' models").with_hint(
+                "write it with `loscar simulate --keep-models`"
+            )
         model = task.make_model(0)
         names = [spec.name for spec in FlatModel(model).layout.parameters]
         load_model(path, model)
@@ -138,94 +137,3 @@ class LossLandscape:
             else:
                 near = middle
         return (near + far) / 2
-
-    def compute_loss_surface(self, first: int, second: int) -> LossSurface:
-        """Compute the loss on a grid in the plane through the mean and the workers `first` and `second`.
-
-        Raises:
-            ConfigError: If the indices are invalid or equal, or if the three points are collinear.
-        """
-        if not (0 <= first < len(self.points) and 0 <= second < len(self.points)) or first == second:
-            raise ConfigError(
-                f"--surface {first},{second} must name two of the {len(self.points)} workers, counted from 0"
-            )
-        to_first, to_second = (self.points[i] - self.average for i in (first, second))
-        x_axis = to_first / np.float32(max(float(np.linalg.norm(to_first)), 1e-30))
-        y_axis = to_second - np.float32(float(x_axis @ to_second)) * x_axis
-        height = float(np.linalg.norm(y_axis))
-        if height < 1e-6 * max(float(np.linalg.norm(to_second)), 1e-30):
-            raise ConfigError("the average and the two workers are on a line: there is no plane through them")
-        y_axis = y_axis / np.float32(height)
-        points = np.array([(0.0, 0.0), *((float(x_axis @ v), float(y_axis @ v)) for v in (to_first, to_second))])
-        low, high = points.min(axis=0), points.max(axis=0)
-        margin = 0.6 * float((high - low).max())
-        xs, ys = (np.linspace(low[i] - margin, high[i] + margin, GRID_SIZE) for i in (0, 1))
-        losses = np.array(
-            [[self.loss((self.average + x * x_axis + y * y_axis).astype(np.float32)) for x in xs] for y in ys]
-        )
-        return LossSurface(xs, ys, losses, points, (first, second))
-
-
-@dataclass(frozen=True, slots=True)
-class LossSurface:
-    """The training loss on a plane in parameter space.
-
-    Attributes:
-        xs, ys: Coordinates of the grid.
-        losses: Loss at each grid point, with shape (len(ys), len(xs)).
-        points: Plane coordinates of the mean and of the two workers, with shape (3, 2).
-        workers: Indices of the two workers.
-    """
-
-    xs: NDArray[np.float64]
-    ys: NDArray[np.float64]
-    losses: NDArray[np.float64]
-    points: NDArray[np.float64]
-    workers: tuple[int, int]
-
-
-def plot_surface(surface: LossSurface, path: Path) -> None:
-    """Write a contour plot of `surface`. The suffix of `path` selects the file format.
-
-    Raises:
-        ConfigError: If matplotlib is not installed.
-        OSError: If the file cannot be written.
-    """
-    from loscar_lab.report.plots import BLACK, DPI
-
-    require_package("matplotlib", "lab")
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(6.4, 5.2), dpi=DPI, layout="constrained")
-    axes = figure.add_subplot()
-    finite = surface.losses[np.isfinite(surface.losses)]
-    # Use quantiles as levels, because most of the plane has a far higher loss than the valley.
-    levels = np.unique(np.quantile(finite, np.linspace(0, 1, 13)))
-    filled = axes.contourf(surface.xs, surface.ys, surface.losses, levels=levels, cmap="cividis_r")
-    axes.contour(surface.xs, surface.ys, surface.losses, levels=levels, colors="white", linewidths=0.4)
-    figure.colorbar(filled, ax=axes, label="training loss", format="%.3g")
-    names = ("average", *(f"worker {i}" for i in surface.workers))
-    for (x, y), name, marker in zip(surface.points, names, ("*", "o", "s"), strict=True):
-        axes.plot(x, y, marker, color="white", markeredgecolor=BLACK, markersize=13 if marker == "*" else 9)
-        axes.annotate(
-            name,
-            (x, y),
-            textcoords="offset points",
-            xytext=(9, 7),
-            bbox={"boxstyle": "round,pad=0.2", "facecolor": "white", "edgecolor": "none", "alpha": 0.8},
-        )
-    axes.set_xlabel("parameter distance toward the first worker")
-    axes.set_ylabel("parameter distance, orthogonal direction")
-    axes.set_aspect("equal")
-    figure.savefig(path)
-
-
-def valley_to_json(valley: LossValleyWidth) -> dict[str, Any]:
-    """Return the fields that `loscar evaluate --sharpness --json` prints."""
-    return {
-        "training_loss": valley.training_loss,
-        "mean_valley": valley.mean_width,
-        "sharpness": valley.sharpness,
-        "valleys": valley.widths,
-        "distances": valley.distances,
-    }

@@ -143,9 +143,6 @@ class RunConfig:
     max_steps: int | None = option(None, "end when one worker has taken this many steps", "N", minimum=1)
     steps: int | None = option(None, "split the work of a script that takes this many steps", "N", minimum=1)
     split_work: bool = option(False, "like --steps, for a Trainer or Lightning, which know their steps")
-    eval_every: int = option(
-        0, "evaluate the workers' average every N rounds; 0 disables this", "N", name="eval_every", minimum=0
-    )
     final_round: FinalRound = option(FinalRound.DENSE, "how the run ends: dense or none", "KIND")
     seed: int = option(0, "seed for selections, model initialization and data order", "N", minimum=0, maximum=MAX_SEED)
     shard: Shard = option(Shard(), "serve range K of N ranges of the model, counted from 0", "K/N", parse=parse_shard)

@@ -19,7 +19,6 @@ from processes import Processes
 from safetensors.numpy import load_file
 
 from loscar._runner.checkpoint import save_worker_checkpoint
-from loscar._runner.eval_snapshots import EvalSnapshotWriter
 from loscar.tasks.tiny_imagenet import _load_pixels
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.tls.certificates import create_self_signed_certificate
@@ -30,6 +29,7 @@ from loscar_lab.report import plots
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system.atomic_files import write_json
+from loscar_proto.system.files import reserve_space
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog, read_events
 from loscar_server.process import ServerProcess
@@ -112,12 +112,12 @@ def test_large_checkpoint_reports_the_os_error(tmp_path: Path) -> None:
 
 def test_memory_mapped_file_is_preallocated(tmp_path: Path) -> None:
     """Otherwise a full disk would kill the process with SIGBUS."""
-    path = tmp_path / "w.slots"
-    with file_size_limit(50_000), pytest.raises(OSError, match="large"):
-        EvalSnapshotWriter(path, 100_000)
-    assert list(tmp_path.iterdir()) == []
-    EvalSnapshotWriter(path, 100_000)
-    assert 512 * path.stat().st_blocks >= 2 * 4 * 100_000
+    path = tmp_path / "mapped"
+    with path.open("wb") as file:
+        with file_size_limit(50_000), pytest.raises(OSError, match="large"):
+            reserve_space(file, 800_000)
+        reserve_space(file, 800_000)
+    assert 512 * path.stat().st_blocks >= 800_000
 
 
 @pytest.mark.slow

@@ -20,7 +20,6 @@ from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.cpu import CpuCosts
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
@@ -32,11 +31,12 @@ def _one_thread() -> None:
     torch.set_num_threads(1)
 
 
-def _plan(workers: int = 3, link: str = "none", **changes: object) -> SimulationPlan:
+def _plan(workers: int = 3, link: str = "none", eval_every: int = 0, **changes: object) -> SimulationPlan:
     settings: dict[str, object] = {"rounds": 6, "density": 0.1, "local_steps": 3, "overlap_steps": 2}
     config = RunConfig(**{**settings, **changes})  # type: ignore[arg-type]
     links = parse_links(link, workers)
-    return SimulationPlan(load_task("digits"), config, workers, links, tuple([0.01] * (workers - 1) + [0.02]))
+    step_s = tuple([0.01] * (workers - 1) + [0.02])
+    return SimulationPlan(load_task("digits"), config, workers, links, step_s, eval_every=eval_every)
 
 
 def _global_model_bytes(result: SimulationResult) -> bytes:
@@ -100,19 +100,10 @@ def test_target_loss_ends_the_run() -> None:
     assert result.rounds < 400
     losses = [e.loss for e in result.evaluations]
     assert losses[-1] <= 1.0 < losses[0]
+    assert [e.round for e in result.evaluations] == list(range(2, 2 * len(losses) + 1, 2))
     summary = summarize(plan, result)
     assert summary["accuracy"] > 0.5
     assert summary["evaluations"][-1]["time"] <= summary["virtual_seconds"]
-
-
-def test_full_sync_rounds_are_evaluated_too() -> None:
-    plan = replace(
-        _plan(rounds=12, eval_every=1, density=0.25), limits=ServerLimits(min_workers=3, full_sync_fraction=0.5)
-    )
-    kinds: dict[int, str] = {}
-    result = Simulation(plan, on_merge=lambda _, record, *__: kinds.update({record.round: record.kind})).run()
-    assert list(kinds.values()) == [*["train"] * 4, "full_sync"] * 2 + ["train"] * 2 + ["final"]
-    assert [evaluation.round for evaluation in result.evaluations] == list(range(1, 13))
 
 
 @pytest.mark.slow
@@ -144,59 +135,6 @@ def test_training_converges_with_churn(selection: SelectionKind) -> None:
     assert result.deaths > 3
     assert result.rounds == 41
     assert summarize(plan, result)["accuracy"] > 0.9
-
-
-@pytest.mark.parametrize(
-    ("workers", "schedule"),
-    [
-        pytest.param(8, {"local_steps": None, "overlap_steps": None, "sync_interval_s": 0.2}, marks=pytest.mark.slow),
-        pytest.param(  # Each worker's partition is one batch.
-            100, {"local_steps": None, "overlap_steps": None, "sync_interval_s": 0.2}, marks=pytest.mark.slow
-        ),
-        (8, {"local_steps": 3, "overlap_steps": 2}),
-        (8, {"local_steps": None, "overlap_steps": None, "rounds": None, "max_steps": 50}),
-    ],
-)
-@pytest.mark.slow
-def test_batched_steps_match_separate_steps(workers: int, schedule: dict[str, object]) -> None:
-    plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", eval_every=2, **schedule)
-    step_s = tuple(0.01 * (1 + i % 4) for i in range(workers))
-    changes = {"step_s": step_s, "churn": WorkerChurn(0.2, interval_s=0.3, downtime_s=0.1)}
-    separate, batched, again = (
-        Simulation(replace(plan, **changes, separate_steps=separate_steps)).run()
-        for separate_steps in (True, False, False)
-    )
-    assert (separate.batched_steps, batched.batched_steps) == (False, True)
-    assert batched.per_worker.steps == separate.per_worker.steps
-    assert batched.virtual_seconds == separate.virtual_seconds
-    assert batched.contributions == separate.contributions
-    assert [e.steps for e in batched.evaluations] == [e.steps for e in separate.evaluations]
-    assert batched.global_model is not None
-    np.testing.assert_allclose(batched.global_model.parameters, separate.global_model.parameters, atol=1e-5)
-    assert _global_model_bytes(batched) == _global_model_bytes(again)
-
-
-def test_batched_steps_support_momentum_and_weight_decay() -> None:
-    plan = _plan(workers=5, link="rtt=50ms")
-    plan.task.lr, plan.task.momentum, plan.task.weight_decay = 0.02, 0.9, 0.01
-    separate, batched = (
-        Simulation(replace(plan, separate_steps=separate_steps)).run() for separate_steps in (True, False)
-    )
-    assert (separate.batched_steps, batched.batched_steps) == (False, True)
-    assert batched.per_worker.steps == separate.per_worker.steps
-    assert batched.global_model is not None
-    np.testing.assert_allclose(batched.global_model.parameters, separate.global_model.parameters, atol=1e-5)
-
-
-def test_other_optimizers_fall_back_to_separate_steps(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    plan = _plan()
-    monkeypatch.setattr(plan.task, "make_optimizer", lambda model: torch.optim.Adam(model.parameters()))
-    result = Simulation(replace(plan, separate_steps=False)).run()
-    assert not result.batched_steps
-    assert "one by one" in caplog.text
-    assert _global_model_bytes(result) == _global_model_bytes(Simulation(plan).run())
 
 
 def test_more_workers_than_samples() -> None:

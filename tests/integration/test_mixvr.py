@@ -225,12 +225,11 @@ def test_optimizer_state_survives_a_state_dict_round_trip() -> None:
 def test_loss_with_restarted_workers_is_close_to_the_loss_without() -> None:
     """A new worker's estimator must match the model that the worker received."""
     task = load_task("digits", batch_size=16)
-    config = run_config("mixvr:budget=8,schedule=fixed", rounds=30, eval_every=10, seed=3)
+    config = run_config("mixvr:budget=8,schedule=fixed", rounds=30, seed=3)
     results = []
     for churn in (0.0, 0.34):
-        plan = SimulationPlan(
-            task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=WorkerChurn(churn, interval_s=0.4, downtime_s=0.1)
-        )
+        crashes = WorkerChurn(churn, interval_s=0.4, downtime_s=0.1)
+        plan = SimulationPlan(task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=crashes, eval_every=10)
         result = Simulation(plan).run()
         counts = result.contributions
         assert counts["sent"] == counts["included"] + counts["deferred"] + counts["outstanding"]

@@ -24,8 +24,8 @@ def commit_rounds(server: ScriptedServer, rounds: int) -> list[RoundKind]:
     return kinds
 
 
-def sparse_server(fraction: float, eval_every: int = 0, **limits: float) -> ScriptedServer:
-    config = {"selection": SelectionKind.SWEEP, "density": 0.25, "eval_every": eval_every}
+def sparse_server(fraction: float, **limits: float) -> ScriptedServer:
+    config = {"selection": SelectionKind.SWEEP, "density": 0.25}
     return ScriptedServer(config=config, limits={"full_sync_fraction": fraction, **limits}).start(1, 2)
 
 
@@ -37,13 +37,6 @@ def test_full_syncs_take_the_configured_fraction_of_the_traffic(fraction: float,
     values = {RoundKind.TRAIN: 2, RoundKind.FULL_SYNC: 8}
     sent = [values[kind] for kind in kinds]
     assert sent[period - 1] / sum(sent[:period]) == fraction
-
-
-@pytest.mark.parametrize("eval_every", [1, 5])
-def test_evaluations_do_not_suppress_full_syncs(eval_every: int) -> None:
-    """This holds even if an evaluation follows every round, or every full sync."""
-    kinds = commit_rounds(sparse_server(0.5, eval_every), 15)
-    assert [kind is RoundKind.FULL_SYNC for kind in kinds] == ([False] * 4 + [True]) * 3
 
 
 def test_fraction_zero_disables_full_syncs() -> None:

@@ -100,9 +100,7 @@ def test_many_workers_with_momentum_and_different_data_are_not_worse_than_the_me
     aggressive = Imitation()
     aggressive.configure(lr=0.1)
     adaptive, mean = (
-        FaultyFleet(
-            aggressive, [1] * 32, steps=150, partition="by-label", separate_steps=False, config={"aggregation": rule}
-        ).loss()
+        FaultyFleet(aggressive, [1] * 32, steps=150, partition="by-label", config={"aggregation": rule}).loss()
         for rule in (None, Aggregation.MEAN)
     )
     assert adaptive <= 1.03 * mean

@@ -135,7 +135,6 @@ def join(
     server_timeout_s: float = 600.0,
     max_bandwidth: str | float | None = None,
     on_round: Callable[[RoundRecord], None] | None = None,
-    on_evaluation: Callable[[Session, int], None] | None = None,
     state_dict: Mapping[str, Any] | None = None,
     process_group: ProcessGroup | str | None = "auto",
     optimizer: Optimizer | None = None,
@@ -175,7 +174,6 @@ def join(
         max_bandwidth: Limit on this worker's upload and, separately, on its download: a rate such as "5mbit", or a
             number of bytes per second.
         on_round: Called in the training thread with a `RoundRecord` after each round was merged.
-        on_evaluation: Called with the session and the round number after every `--eval-every`-th round was merged.
         state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, index, weights and unsent
             training.
         process_group: The `torch.distributed` ranks that form one worker, all of which must call this function. Rank 0
@@ -244,10 +242,6 @@ def join(
     def join_run(flat_model: FlatModel) -> Session:
         """Join from this process alone. With several ranks, only rank 0 calls this."""
 
-        def evaluate(round_number: int) -> None:
-            if on_evaluation is not None:
-                on_evaluation(local_session, round_number)
-
         secret = os.urandom(16)
         incarnation = make_incarnation_id(secret, os.urandom(16))
         request = JoinRequest(worker_name, secret, incarnation, slot, run_id, seen_end_marker)
@@ -256,7 +250,7 @@ def join(
         ]
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
-        client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, observer))
+        client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, observer))
         participant = Participant(client)
         if state_dict is not None:
             participant.load_state_dict(state_dict)

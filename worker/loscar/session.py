@@ -388,15 +388,6 @@ class Session:
         """
         return read_model_values(self._flat_model)
 
-    def _keep_last_local_values(self) -> None:
-        """Arrange to save a copy of the local model just before the run's final round averages it."""
-        self._properties.primary.copier.capture_local_values = self.copy_local_values
-
-    def _last_local_values(self) -> Floats:
-        """Return the local model as it entered the final round, or the current one if there was no final round."""
-        values = self._properties.primary.copier.last_local_values
-        return self.copy_local_values() if values is None else values
-
     # --- Controlling the run and leaving it -----------------------------------------------------------------
 
     def set_address(self, servers: str) -> None:

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--output", metavar="DIR", type=Path, help="run directory (default: a new one under runs/)")
-    parser.add_argument("--keep-models", action="store_true", help="also save each worker's final local model")
     options.add_dashboard_option(parser)
     options.add_tracker_options(parser)
     options.add_json_option(parser, "print the summary as JSON, progress on standard error")
@@ -86,7 +85,9 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
     )
     server = {**options.explicit_options(RunConfig, args), **options.to_settings(options.read_server_limits(args))}
     links = None if all(link == LinkSpec() for link in machines.links) else machines.links
-    return LocalRunConfig(args, config, server, workers, links, options.read_target_loss(args))
+    return LocalRunConfig(
+        args, config, server, workers, links, options.read_target_loss(args), options.read_eval_every(args)
+    )
 
 
 def check_task(plan: LocalRunConfig) -> None:

@@ -62,7 +62,8 @@ class LocalRunConfig:
         server: Contents of the server's configuration file.
         workers: Options of each worker, without the server's address and output paths.
         links: Emulated link of each worker, or None to connect the workers directly.
-        target_loss: Test loss of the average model at which the run stops, or None.
+        target_loss: Test loss of the global model at which the run stops, or None.
+        eval_every: Rounds between two evaluations of the global model; 0 disables them.
     """
 
     args: Namespace
@@ -71,6 +72,7 @@ class LocalRunConfig:
     workers: tuple[WorkerOptions, ...]
     links: tuple[LinkSpec, ...] | None
     target_loss: float | None
+    eval_every: int
 
     @property
     def worker_names(self) -> list[str]:
@@ -199,7 +201,7 @@ class LocalRun:
             client = self._make_client(address)
             try:
                 await self._start_workers(targets)
-                await self._start_evaluator()
+                await self._start_evaluator(address)
                 await self._watch(client)
                 await self._save_model(await client.fetch_model())
                 await self._wait_for_workers()
@@ -224,8 +226,6 @@ class LocalRun:
             await self._children.stop_all()
             if self._link_farm is not None:
                 await self._link_farm.close()
-            for name in self._plan.worker_names:
-                self._run_dir.worker_file_slots(name).unlink(missing_ok=True)
             self.shutdown.loop = None
 
     def _announce_shutdown(self) -> None:
@@ -280,17 +280,16 @@ class LocalRun:
                 servers=target,
                 result=run_dir.worker_result(name),
                 rounds_log=run_dir.worker_rounds(name),
-                save_local_model=run_dir.worker_model(name) if self._plan.args.keep_models else None,
-                evaluation=run_dir.worker_file_slots(name) if self._plan.config.eval_every else None,
             )
             settings = {**to_settings(worker_options), "task": options.task}
             self._workers.append(await self._children.start("loscar_cli worker", settings, run_dir.log(name)))
 
-    async def _start_evaluator(self) -> None:
-        if self._plan.config.eval_every:
+    async def _start_evaluator(self, address: str) -> None:
+        if self._plan.eval_every:
             worker = self._plan.workers[0]
             settings = {
-                "slots": [str(self._run_dir.worker_file_slots(name)) for name in self._plan.worker_names],
+                "server": address,
+                "eval_every": self._plan.eval_every,
                 "out": str(self._run_dir.evaluations),
                 "task": worker.task,
                 **({} if worker.data_dir is None else {"data_dir": str(worker.data_dir)}),

@@ -137,9 +137,7 @@ class WorkerActor(RayActorBase):
         try:
             if download:
                 download_task(options.task, options.data_dir)
-            worker_options = replace(
-                options, servers=address(), result=result, rounds_log=rounds, save_local_model=model
-            )
+            worker_options = replace(options, servers=address(), result=result, rounds_log=rounds)
             run_worker(
                 replace(worker_options, checkpoint=work_dir / "state"),
                 on_join=lambda session: threading.Thread(
@@ -363,7 +361,7 @@ class RayRun(LocalRun):
             name = str(worker.name)
             threads = max(1, int(self._resources[name]["num_cpus"]))
             options = replace(worker, run_id=run_id, token=self._token, insecure=True, threads=threads)
-            call = actors[name].run.remote(actors["server"], options, args.keep_models, args.download)
+            call = actors[name].run.remote(actors["server"], options, False, args.download)
             self._workers.append(ActorProcessAdapter(name, call))
 
     async def _wait_for_workers(self) -> None:

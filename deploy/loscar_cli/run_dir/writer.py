@@ -87,9 +87,6 @@ class RunDirectory:
     def evaluations(self) -> Path:
         return self.path / "evaluations.jsonl"
 
-    def worker_file_slots(self, name: str) -> Path:
-        return self.path / "workers" / f"{name}.slots"
-
     def log(self, name: str) -> Path:
         return self.path / "logs" / f"{name}.log"
 

@@ -135,7 +135,7 @@ def _common_options(args: Namespace) -> Namespace:
     common.method = options.DefaultOptionValue("loscar")
     if args.simulate:
         common.churn, common.churn_every, common.downtime = "0", "10s", "5s"
-    if args.eval_every == "0":
+    if args.eval_every is None:
         common.eval_every = "1"
     if args.past_target:
         common.target_loss = None

@@ -17,13 +17,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--task", help="the model's task; required unless the model is a run directory")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory of the task's data")
     parser.add_argument(
-        "--sharpness", action="store_true", help="measure the width of the minimum (needs a run with --keep-models)"
-    )
-    parser.add_argument(
-        "--surface",
-        metavar="FILE",
-        type=Path,
-        help="plot the loss around the mean model (needs a run with --keep-models)",
+        "--sharpness", action="store_true", help="measure the width of the minimum (needs `simulate --keep-models`)"
     )
     options.add_json_option(parser)
 
@@ -46,8 +40,8 @@ def run(args: Namespace) -> int:
     if task is None:
         raise ConfigError("--task is required to evaluate a model file outside a run directory")
     result: dict[str, Any] = dict(evaluate_model(path, task, data_dir))
-    if args.sharpness or args.surface is not None:
-        result |= _measure_landscape(args, path, task, data_dir)
+    if args.sharpness:
+        result |= _measure_sharpness(args.model, task, data_dir)
     if args.json:
         print_json(result)
     else:
@@ -61,18 +55,18 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def _measure_landscape(args: Namespace, path: Path, task: str, data_dir: Path | None) -> dict[str, Any]:
-    """Write the plot for --surface if requested, and return the metrics for --sharpness if requested."""
+def _measure_sharpness(run_dir: Path, task: str, data_dir: Path | None) -> dict[str, Any]:
     from loscar.tasks import load_task
-    from loscar_lab.sharpness import LossLandscape, plot_surface, valley_to_json
+    from loscar_lab.sharpness import LossLandscape
 
-    if not args.model.is_dir():
-        raise ConfigError("--sharpness and --surface need a run directory, which contains the workers' local models")
-    models = sorted((path.parent / "workers").glob("*.safetensors"))
-    landscape = LossLandscape.load(load_task(task, data_dir), path, models)
-    if args.surface is not None:
-        try:
-            plot_surface(landscape.compute_loss_surface(0, 1), args.surface)
-        except (OSError, ValueError) as error:
-            raise ConfigError(f"--surface {args.surface} cannot be written: {error}") from None
-    return valley_to_json(landscape.measure_valley_width()) if args.sharpness else {}
+    if not run_dir.is_dir():
+        raise ConfigError("--sharpness needs a run directory, which contains the workers' local models")
+    models = sorted((run_dir / "workers").glob("*.safetensors"))
+    valley = LossLandscape.load(load_task(task, data_dir), run_dir / "model.safetensors", models).measure_valley_width()
+    return {
+        "training_loss": valley.training_loss,
+        "mean_valley": valley.mean_width,
+        "sharpness": valley.sharpness,
+        "valleys": valley.widths,
+        "distances": valley.distances,
+    }

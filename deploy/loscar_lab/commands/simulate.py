@@ -12,6 +12,7 @@ from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.strict_json import print_json
+from loscar_core.errors import ConfigError
 
 if TYPE_CHECKING:
     from loscar.tasks import Task
@@ -27,6 +28,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--downtime", metavar="TIME", default="5s", help="time until a new worker replaces a crashed one"
     )
     parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory")
+    text = "also write each worker's local model from before the final round to --output"
+    parser.add_argument("--keep-models", action="store_true", help=text)
     options.add_json_option(parser, "print the summary as JSON")
     options.add_emulated_worker_options(parser)
     options.add_task_options(parser, per_worker=True)
@@ -51,8 +54,6 @@ def run(args: Namespace) -> int:
         f"after {summary['rounds']} rounds in {summary['virtual_seconds']:.1f} virtual seconds; "
         f"no worker waited more than {max(summary['idle_fraction']):.1%} of that time"
     )
-    if summary["batched_steps"]:
-        print("the workers' steps were batched, so the result differs from that of real processes by rounding")
     if plan.target_loss is not None and summary["seconds_to_target"] is None:
         print(f"target loss {plan.target_loss:g} NOT reached")
     if args.output is not None:
@@ -68,6 +69,8 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     """
     from loscar._runner.config import WorkerOptions
 
+    if args.keep_models and args.output is None:
+        raise ConfigError("--keep-models needs --output")
     machines = read_machines(args)
     config = options.read_run_config(args)
     target_loss = options.read_target_loss(args)
@@ -104,4 +107,6 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
         ),
         batch_sizes=batch_sizes,
         devices=None if set(machines.devices) == {"cpu"} else machines.devices,
+        eval_every=options.read_eval_every(args),
+        keep_models=args.keep_models,
     )

@@ -12,13 +12,11 @@ class EventQueue:
 
     Attributes:
         now: Virtual time in seconds.
-        current_scheduled_s: Virtual time at which the event that is running was scheduled.
     """
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.current_scheduled_s = 0.0
-        self._heap: list[tuple[float, int, float, Callable[[], None]]] = []
+        self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = itertools.count()
 
     def __len__(self) -> int:
@@ -26,12 +24,12 @@ class EventQueue:
 
     def call_at(self, when_s: float, callback: Callable[[], None]) -> None:
         """Schedule `callback` for the virtual time `when_s`, or for the current time if `when_s` is in the past."""
-        heapq.heappush(self._heap, (max(when_s, self.now), next(self._sequence), self.now, callback))
+        heapq.heappush(self._heap, (max(when_s, self.now), next(self._sequence), callback))
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
         self.call_at(self.now + delay_s, callback)
 
     def advance(self) -> Callable[[], None]:
         """Advance the clock to the earliest event, remove that event from the queue, and return its callback."""
-        self.now, _, self.current_scheduled_s, callback = heapq.heappop(self._heap)
+        self.now, _, callback = heapq.heappop(self._heap)
         return callback

@@ -7,6 +7,8 @@ from collections import defaultdict
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from loscar.round_record import RoundRecord
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.server.status import RunStatus
@@ -53,7 +55,7 @@ class Recorder:
         self._run_dir.append_evaluation({**line, "loss": evaluation.loss, "accuracy": evaluation.accuracy})
 
     def finish(self, plan: SimulationPlan, result: SimulationResult, summary: dict[str, Any]) -> None:
-        """Write each worker's result, the global model and the summary."""
+        """Write each worker's result, the models and the summary."""
         per_worker = result.per_worker
         for slot in range(plan.workers):
             name = f"w{slot}"
@@ -73,6 +75,9 @@ class Recorder:
             write_json(self._run_dir.worker_result(name), worker_result)
         if (model := result.global_model) is not None:
             save_model(self._run_dir.model, model.layout, model.parameters, model.buffers)
+            for slot, values in result.local_models.items():
+                parameters, buffers = np.split(values, [model.layout.num_parameters])
+                save_model(self._run_dir.worker_model(f"w{slot}"), model.layout, parameters, buffers)
         self._run_dir.write_summary(summary)
 
     def flush(self) -> None:

@@ -20,9 +20,6 @@ from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_netem.link_spec import LinkSpec
 
-MIN_WORKERS_FOR_BATCHING = 64
-"""Number of workers from which their optimizer steps are batched by default."""
-
 
 @dataclass(frozen=True, slots=True)
 class WorkerChurn:
@@ -65,9 +62,8 @@ class SimulationPlan:
         payload_scale: Factor on the bytes and the CPU time of the model's values. Above 1, a small model stands in for
             a large one.
         cpu_costs: CPU time per averaged value on the workers and on the server.
-        separate_steps: True computes each worker's steps separately, which matches real processes bit for bit. False
-            batches the steps if the task allows it, which is much faster and equal up to rounding. None batches
-            them if there are at least `MIN_WORKERS_FOR_BATCHING` workers.
+        eval_every: Rounds between two evaluations of the mean of the local models; 0 disables them.
+        keep_models: Whether to keep the local models from before the final round.
     """
 
     task: Task
@@ -84,7 +80,8 @@ class SimulationPlan:
     devices: tuple[str, ...] | None = None
     payload_scale: float = 1.0
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
-    separate_steps: bool | None = None
+    eval_every: int = 0
+    keep_models: bool = False
 
     @property
     def sizes(self) -> TransferSizes:
@@ -97,13 +94,6 @@ class SimulationPlan:
         if self.limits is not None:
             return self.limits
         return ServerLimits(min_workers=self.workers, max_workers=self.workers, worker_timeout_s=60.0, heartbeat_s=2.0)
-
-    @property
-    def prefers_batched_steps(self) -> bool:
-        """Whether the workers' steps should be batched if the task allows it."""
-        if self.separate_steps is None:
-            return self.workers >= MIN_WORKERS_FOR_BATCHING
-        return not self.separate_steps
 
     def __post_init__(self) -> None:
         for name in ("links", "step_s", "batch_sizes", "devices"):
@@ -174,7 +164,7 @@ class SimulationResult:
         global_model: The final global model. None if training never started.
         tuner: The auto-tuner, which holds the settings of the last training round.
         lost_progress: The workers whose unsent training is missing from the global model, with the reasons.
-        batched_steps: Whether the workers' steps were batched.
+        local_models: With `keep_models`, each worker's parameters and buffers after its last training round.
         distances: (round, distance from the mean) for every merge, for methods that keep the workers apart.
     """
 
@@ -189,7 +179,7 @@ class SimulationResult:
     tuner: AutoTuner | None = None
     stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
-    batched_steps: bool = False
+    local_models: dict[int, Floats] = field(default_factory=dict)
     distances: list[tuple[int, float]] = field(default_factory=list)
 
     @property
@@ -231,7 +221,6 @@ def summarize(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]:
         "idle_fraction": result.per_worker.idle_fraction,
         "contributions": result.contributions,
         "deaths": result.deaths,
-        "batched_steps": result.batched_steps,
         "evaluations": [
             {"time": e.time, "round": e.round, "steps": e.steps, "loss": e.loss, "accuracy": e.accuracy}
             for e in result.evaluations

@@ -3,15 +3,11 @@
 The simulation uses the server's state machine, the worker sessions and the link models of a real run, and computes real
 gradients. An event queue replaces sockets, threads and the wall clock, so the result depends only on the seed. With a
 fixed number of local and overlap steps, the result equals that of real processes bit for bit.
-
-With many workers, their optimizer steps are batched if the task allows it (`DeferredStepRunner`). The result is then
-equal only up to rounding.
 """
 
 from __future__ import annotations
 
 import gc
-import logging
 import random
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
@@ -28,15 +24,14 @@ from loscar.round_record import RoundRecord
 from loscar.tasks.partition import BatchIterator, split_indices
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.allreduce import SimulatedAllReduce
-from loscar_lab.simulator.batched_steps import BatchedSgd
 from loscar_lab.simulator.cpu import Processor
-from loscar_lab.simulator.deferred_steps import DeferredStepRunner
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.network import SimulatedNetwork
@@ -53,8 +48,6 @@ from loscar_lab.simulator.worker import SimulatedSync
 from loscar_lab.simulator.worker_state import OrderedChannel, SimulatedWorker
 from loscar_netem.link_model import OneWayLinkModel
 from loscar_proto.system.plugins import load_method
-
-log = logging.getLogger("loscar")
 
 RUN_ID = b"simulated run..."
 
@@ -101,7 +94,6 @@ class Simulation:
         self._partitions = split_indices(plan.task.labels(), plan.partition, plan.workers, plan.config.seed)
         self._method = load_method(plan.config.method)
         self._workers = [self._make_worker(index) for index in range(plan.workers)]
-        self._deferred_steps = self._make_deferred_step_runner() if plan.prefers_batched_steps else None
 
     def run(self) -> SimulationResult:
         """Simulate until the server and every live worker have finished.
@@ -160,8 +152,8 @@ class Simulation:
             engine,
             lambda message: self._network.send_to_server(self._workers[index], message),
             clock=lambda: self._events.now,
-            call_later=partial(self._set_session_timer, index),
-            hooks=SessionHooks(partial(self._record_round, index), partial(self._collect_model, index)),
+            call_later=self._events.call_later,
+            hooks=SessionHooks(on_round=partial(self._record_round, index)),
         )
         trainer = Trainer(plan.task, model, self._method, self._make_batches(index, incarnation))
         model.train()
@@ -194,23 +186,6 @@ class Simulation:
             plan.task.train, samples, batch_size, seed=plan.config.seed, slot=index, incarnation=incarnation
         )
 
-    def _make_deferred_step_runner(self) -> DeferredStepRunner | None:
-        """Return the runner for batched steps, or log a warning and return None if steps cannot be batched."""
-        plan = self._plan
-        sgd = None
-        if plan.devices is None:
-            trainer = self._workers[0].trainer
-            sgd = BatchedSgd.try_create(plan.task, self._evaluator.flat_model, self._evaluator.model, trainer)
-        if sgd is None:
-            log.warning(
-                "steps are computed one by one, which is slow with %d workers: see docs/guides/experiments.md",
-                plan.workers,
-            )
-            return None
-        # With a step limit, the session must check its step count at every boundary.
-        skip_idle = plan.config.max_steps is None
-        return DeferredStepRunner(self._events, self._workers, sgd, self._end_step, skip_idle_boundaries=skip_idle)
-
     def _start_worker(self, worker: SimulatedWorker) -> None:
         self._network.connect(worker)
         self._events.call_later(self._server.limits.heartbeat_s, partial(self._send_heartbeat, worker))
@@ -238,27 +213,15 @@ class Simulation:
             return
         if worker.waiting_since_s is not None:
             self._on_step_boundary(worker)
-        if self._deferred_steps is not None:
-            self._deferred_steps.schedule_step_end_if_needed(worker)
 
     def _on_error(self, worker: SimulatedWorker, error: LoscarError) -> None:
         """Fail the simulation if the server rejected a worker with an error that would end a real worker."""
         if worker.alive and not may_retry(error):
             raise error
 
-    def _set_session_timer(self, index: int, delay_s: float, callback: Callable[[], None]) -> None:
-        def on_timer() -> None:
-            callback()
-            if self._deferred_steps is not None:
-                self._deferred_steps.schedule_step_end_if_needed(self._workers[index])
-
-        self._events.call_later(delay_s, on_timer)
-
     def _send_heartbeat(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
-        if self._deferred_steps is not None:
-            self._deferred_steps.report_steps(worker)
         heartbeat = worker.session.make_heartbeat(int(self._events.now * 1e9), self._plan.links[worker.index].rtt_s)
         self._network.send_to_server(worker, heartbeat)
         self._events.call_later(self._server.limits.heartbeat_s, partial(self._send_heartbeat, worker))
@@ -266,19 +229,13 @@ class Simulation:
     # --- Training -------------------------------------------------------------------------------------------
 
     def _start_step(self, worker: SimulatedWorker) -> None:
-        if self._deferred_steps is None:
-            self._events.call_later(worker.step_s, partial(self._end_step, worker))
-        else:
-            self._deferred_steps.start_step(worker)
+        self._events.call_later(worker.step_s, partial(self._end_step, worker))
 
     def _end_step(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
-        if self._deferred_steps is None:
-            worker.session.report_loss(worker.trainer.step())
-            worker.session.record_step()
-        else:
-            self._deferred_steps.stop(worker)
+        worker.session.report_loss(worker.trainer.step())
+        worker.session.record_step()
         self._on_step_boundary(worker)
 
     def _on_step_boundary(self, worker: SimulatedWorker) -> None:
@@ -311,8 +268,6 @@ class Simulation:
         churn = self._plan.churn
         for worker in self._workers:
             if worker.alive and worker.session.has_joined and rng.random() < churn.fraction:
-                if self._deferred_steps is not None:
-                    self._deferred_steps.stop(worker)  # Its model may already include the unfinished step.
                 worker.alive = False
                 worker.died_s = worker.session.elapsed_s
                 self._result.deaths += 1
@@ -335,6 +290,14 @@ class Simulation:
         if self._on_merge is not None:
             worker = self._workers[index]
             self._on_merge(index, record, worker.uplink.bytes_sent, worker.downlink.bytes_sent)
+        kind = RoundKind[record.kind.upper()]
+        # A final round makes the local models equal, and a straggler's rounds are numbered separately.
+        if kind.ends_training or kind.is_async:
+            return
+        if self._plan.keep_models:
+            self._result.local_models[index] = self._workers[index].session.copy_local_values()
+        if self._plan.eval_every and record.round % self._plan.eval_every == 0:
+            self._collect_model(index, record.round)
 
     def _record_status(self, recorder: Recorder) -> None:
         if self._server.phase is not ServerPhase.FINISHED:
@@ -356,9 +319,6 @@ class Simulation:
         if metrics is None:
             return
         elapsed_s = self._server.elapsed_s(self._events.now)
-        if self._deferred_steps is not None:
-            for worker in self._workers:
-                self._deferred_steps.report_steps(worker)
         steps = [worker.session.steps for worker in self._workers]
         evaluation = SimulatedEvaluation(round_, elapsed_s, steps, metrics.loss, metrics.accuracy)
         self._result.evaluations.append(evaluation)
@@ -374,7 +334,6 @@ class Simulation:
         replica = self._server.replica
         result.virtual_seconds = self._server.elapsed_s(self._events.now)
         result.rounds = replica.position.round if replica else 0
-        result.batched_steps = self._deferred_steps is not None
         sessions = [worker.session for worker in self._workers]
         result.per_worker = WorkerResults(
             steps=[session.steps for session in sessions],

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from loscar._runner.trainer import Trainer
 from loscar._torch.flat_model import FlatModel
@@ -31,21 +30,6 @@ class OrderedChannel:
         self.bytes_sent += num_bytes
         self.last_arrival_s = max(self.last_arrival_s, self.model.compute_arrival_time(now, num_bytes))
         return self.last_arrival_s
-
-
-@dataclass(eq=False)
-class DeferredSteps:
-    """The optimizer steps of one worker that `DeferredStepRunner` has not yet reported to the worker's session.
-
-    Attributes:
-        first: Virtual start and end time of the first unreported step. None while the worker is not training.
-        unscheduled: Whether no event is scheduled for the end of a step, because the session has nothing to do then.
-        losses: Losses of the steps that have been computed but not reported.
-    """
-
-    first: tuple[float, float] | None = None
-    unscheduled: bool = False
-    losses: deque[float] = field(default_factory=deque)
 
 
 @dataclass(eq=False)
@@ -79,7 +63,6 @@ class SimulatedWorker:
     waiting_since_s: float | None = None
     alive: bool = True
     died_s: float = 0.0
-    deferred: DeferredSteps = field(default_factory=DeferredSteps)
 
     @property
     def is_running(self) -> bool:

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "af8a9e9eb61ef779829dc62ebed5883fce86d3940c08e883ac2bb8033a2daf5f"
+SHA256 = "0bd2b6de0587cdd9dd9196e2b7ec3feddc8d98729f5288c280e2cb33092fadd7"

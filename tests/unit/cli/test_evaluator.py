@@ -1,39 +1,49 @@
-"""Tests of how the evaluator of `loscar run` chooses rounds from the snapshots that workers write."""
+"""Tests of which rounds the evaluator of `loscar run` tests, and of what it records."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import asyncio
+from typing import Any, cast
 
-import numpy as np
 import pytest
 
-from loscar._runner.eval_snapshots import EvalSnapshot, EvalSnapshotWriter
-from loscar.tasks import load_task
+from loscar._torch.flat_model import FlatModel
+from loscar.tasks import Task, load_task
 from loscar_cli.launch import evaluator
+from loscar_core.protocol.term_history import Position
+from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 
 
-def test_evaluator_waits_only_once_for_worker_without_snapshots(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+class ScriptedClient:
+    """Reports the next of `rounds` at each status call. The global model is the task's model with the round as seed."""
+
+    def __init__(self, task: Task, rounds: list[int]) -> None:
+        self._task = task
+        self._rounds = iter(rounds)
+        self._round = 0
+
+    async def status(self) -> RunStatus:
+        round_ = next(self._rounds, None)
+        if round_ is None:
+            return RunStatus(phase="finished", round=1000)
+        self._round = round_
+        return RunStatus(phase="running", round=round_, elapsed_s=round_ / 2, members=(MemberStatus(steps=3 * round_),))
+
+    async def fetch_model(self) -> FetchedModel:
+        model = FlatModel(self._task.make_model(self._round))
+        return FetchedModel(model.layout, Position(1, self._round), model.read_parameters(), model.read_buffers())
+
+
+def test_evaluator_tests_the_global_model_when_due_and_skips_missed_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evaluator, "POLL_INTERVAL_S", 0.0)
     task = load_task("digits")
-    paths = [tmp_path / f"w{i}" for i in range(3)]
-    live = evaluator.LiveEvaluator(paths, task)
-    size = sum(p.numel() for p in task.make_model(0).parameters())
-    writers = [EvalSnapshotWriter(path, size) for path in paths]
+    client = cast(AdminClient, ScriptedClient(task, [0, 4, 5, 5, 9, 23, 24, 25]))
 
-    def write_and_evaluate(round_: int, *workers: int) -> list[int] | None:
-        for i in workers:
-            writers[i].write(EvalSnapshot(round_, float(round_), round_ + i, np.full(size, i, np.float32)))
-        evaluation = live.next_average_model()
-        return None if evaluation is None else list(evaluation.steps)
+    async def collect() -> list[dict[str, Any]]:
+        return [record async for record in evaluator.evaluate_global_model(client, task, eval_every=5)]
 
-    monkeypatch.setattr(evaluator, "SNAPSHOT_TIMEOUT_S", 1e9)
-    assert write_and_evaluate(10, 0, 1, 2) == [10, 11, 12]
-    assert write_and_evaluate(20, 0, 1) is None
-    monkeypatch.setattr(evaluator, "SNAPSHOT_TIMEOUT_S", 0.0)
-    assert write_and_evaluate(20) == [20, 21]
-    monkeypatch.setattr(evaluator, "SNAPSHOT_TIMEOUT_S", 1e9)
-    assert write_and_evaluate(30, 0) is None
-    assert write_and_evaluate(30, 1) == [30, 31]
-    assert write_and_evaluate(40, 0, 1, 2) == [40, 41, 42]
-    assert write_and_evaluate(50, 0, 1) is None, "a worker that writes again must be waited for"
+    records = asyncio.run(collect())
+    assert [(r["round"], r["elapsed_s"]) for r in records] == [(5, 2.5), (23, 11.5), (25, 12.5)]
+    assert [r["steps"] for r in records] == [[15], [69], [75]]
+    assert [r["loss"] for r in records] == [task.evaluate(task.make_model(seed)).loss for seed in (5, 23, 25)]

@@ -74,14 +74,12 @@ def test_options_round_trip_through_config_file(cls: type, tmp_path: Path) -> No
 
 def test_command_line_overrides_config_file(tmp_path: Path) -> None:
     file = tmp_path / "options.toml"
-    file.write_text(
-        'density = 0.5\nreport-to = ["wandb", "tensorboard"]\nkeep-models = true\nseed = 3', encoding="utf-8"
-    )
+    file.write_text('density = 0.5\nreport-to = ["wandb", "tensorboard"]\ndownload = true\nseed = 3', encoding="utf-8")
     args = build_parser("run").parse_args(
         expand_config_file(["run", "--density", "0.25", f"--config={file}", "--json"])
     )
     assert (args.density, args.seed, args.report_to) == ("0.25", "3", ["wandb", "tensorboard"])
-    assert args.keep_models
+    assert args.download
     assert args.json
 
 

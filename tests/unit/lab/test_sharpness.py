@@ -1,4 +1,4 @@
-"""Tests of the valley width around the average model, on a known loss function and on a real run."""
+"""Tests of the valley width around the average model, on a known loss function and on a simulated run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from loscar.tasks.base import ArrayDataset, Task
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError, DataMissingError
-from loscar_lab.sharpness import LossLandscape, plot_surface
+from loscar_lab.sharpness import LossLandscape
 
 
 class Bowl(Task):
@@ -70,25 +70,8 @@ def test_flat_direction_and_worker_at_average_have_no_width(tmp_path: Path) -> N
     assert valley.sharpness is None
 
 
-def test_surface_passes_through_average_and_two_workers(tmp_path: Path) -> None:
-    landscape = make_landscape(tmp_path, (1, 0, 0), (0, 1, 0), (-1, -1, 0))
-    surface = landscape.compute_loss_surface(0, 1)
-    for (x, y), position in zip(surface.points, (landscape.average, *landscape.points[:2]), strict=True):
-        assert np.hypot(x, y) == pytest.approx(float(np.linalg.norm(position - landscape.average)))
-    # The axes of the plane are those of the bowl, so the losses on the grid are known.
-    expected = 1 + surface.xs[None, :] ** 2 + 4 * surface.ys[:, None] ** 2
-    np.testing.assert_allclose(surface.losses, expected, rtol=1e-4)
-    plot_surface(surface, tmp_path / "surface.png")
-    assert (tmp_path / "surface.png").read_bytes().startswith(b"\x89PNG")
-
-
-def test_degenerate_plane_and_unusable_models_are_rejected(tmp_path: Path) -> None:
-    landscape = make_landscape(tmp_path, (1, 0, 0), (-1, 0, 0))
-    with pytest.raises(ConfigError, match="on a line"):
-        landscape.compute_loss_surface(0, 1)
-    for pair in ((0, 0), (0, 2), (-1, 0)):
-        with pytest.raises(ConfigError, match="two of the 2 workers"):
-            landscape.compute_loss_surface(*pair)
+def test_missing_and_foreign_models_are_rejected(tmp_path: Path) -> None:
+    make_landscape(tmp_path, (1, 0, 0), (-1, 0, 0))
     with pytest.raises(DataMissingError, match="no workers' models") as missing:
         LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [])
     assert "--keep-models" in missing.value.hint
@@ -97,18 +80,15 @@ def test_degenerate_plane_and_unusable_models_are_rejected(tmp_path: Path) -> No
         LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [tmp_path / "other.safetensors"])
 
 
-@pytest.mark.slow
-def test_sharpness_of_real_run_with_kept_models(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sharpness_of_simulation_with_kept_models(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The kept models are from before the final round, so they lie at the distance that DPPF maintains."""
     out = tmp_path / "run"
     flags = ["--method", "dppf:alpha=0.5,lambda=1", "--rounds", "12", "--local-steps", "2", "--workers", "2"]
-    flags += ["--slowdown", "1", "--step-time", "0s", "--link", "none", "--keep-models", "--output", str(out)]
-    flags += ["--overlap-steps", "0"]  # Otherwise the workers would drift further apart on a slow machine.
-    assert main(["run", *flags, "--json", "--log-level", "warning"]) == 0
+    flags += ["--slowdown", "1", "--link", "none", "--keep-models", "--output", str(out)]
+    flags += ["--overlap-steps", "0"]
+    assert main(["simulate", *flags, "--json", "--log-level", "warning"]) == 0
     summary = json.loads(capsys.readouterr().out)
     assert summary["valley_width"] == pytest.approx(2.0, rel=0.2)
-    assert main(["evaluate", str(out), "--sharpness", "--surface", str(tmp_path / "s.svg"), "--json"]) == 3
-    assert "on a line" in capsys.readouterr().err  # Two workers and their average are collinear.
     assert main(["evaluate", str(out), "--sharpness", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["accuracy"] == summary["accuracy"]
@@ -118,4 +98,6 @@ def test_sharpness_of_real_run_with_kept_models(tmp_path: Path, capsys: pytest.C
     assert main(["evaluate", str(out), "--sharpness"]) == 0
     assert "mean valley" in capsys.readouterr().out
     assert main(["evaluate", str(out / "model.safetensors"), "--task", "digits", "--sharpness"]) == 3
-    assert "need a run directory" in capsys.readouterr().err
+    assert "needs a run directory" in capsys.readouterr().err
+    assert main(["simulate", "--keep-models"]) == 3
+    assert "--keep-models needs --output" in capsys.readouterr().err

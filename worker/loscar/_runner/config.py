@@ -18,7 +18,6 @@ class WorkerOptions:
     """The options of `loscar worker`. Fields that are declared with `option` are described by their help texts.
 
     Attributes:
-        evaluation: The file to which the worker writes its model in evaluation rounds, for an evaluator process.
         run_id: The 16-byte ID of the run to join, or empty to join any run.
         token: The run's access token.
         tls_ca: The certificate of the authority that signed the server's certificate, or `system`.
@@ -74,9 +73,7 @@ class WorkerOptions:
     save_model: Path | None = option(
         None, "write the final model here (default for COMMAND: a new loscar-model.safetensors)", "FILE"
     )
-    save_local_model: Path | None = option(None, "write the local model from before the final round here", "FILE")
     rounds_log: Path | None = option(None, "write a JSON line here for every round", "FILE")
-    evaluation: Path | None = option(None, "", "FILE")
     task: str = option("digits", "a built-in task such as digits, or package.module:factory", "NAME")
     data_dir: Path | None = option(None, "dataset directory (default: LOSCAR_DATA_DIR, then .data)", "DIR")
     batch_size: int | None = option(None, "batch size (default: the task's)", "N", minimum=1)

@@ -25,7 +25,6 @@ from loscar._runner.checkpoint import (
     save_worker_checkpoint,
 )
 from loscar._runner.config import WorkerOptions, parse_metadata
-from loscar._runner.eval_snapshots import EvalSnapshot, EvalSnapshotWriter
 from loscar._runner.trainer import Trainer
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.indexing import GPU_DEVICE_TYPES
@@ -60,7 +59,7 @@ FINISHED_RUN_CONNECT_TIMEOUT_S = 3.0
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
 """Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
 
-OUTPUT_OPTIONS = ("result", "rounds_log", "save_model", "save_local_model", "checkpoint", "evaluation")
+OUTPUT_OPTIONS = ("result", "rounds_log", "save_model", "checkpoint")
 """Options that name an output file."""
 
 JOIN_OPTIONS = (
@@ -223,8 +222,6 @@ def run_worker(
             log.info("%s resumes from %s after %d steps", session.name, options.checkpoint, session.steps)
         if metrics is not None:
             metrics.set_session(session)
-        if options.save_local_model is not None:
-            session._keep_last_local_values()
         if on_join is not None:
             on_join(session)
         log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
@@ -243,18 +240,14 @@ def run_worker(
 
 
 def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -> None:
-    """Write the model files, the final checkpoint and the result file that the options request."""
+    """Write the model file, the final checkpoint and the result file that the options request."""
     end_marker = session.end_marker if session.finished else ""
-    for output, read_values, marker in (
-        ("save_model", session.copy_local_values, end_marker),
-        ("save_local_model", session._last_local_values, ""),
-    ):
-        if getattr(options, output) is not None:
-            with _output_path(options, output) as path:
-                values = read_values()
-                num_parameters = values.size - session.layout.buffer_size
-                save_model(path, session.layout, values[:num_parameters], values[num_parameters:], marker)
-            log.info("saved the model in %s", path)
+    if options.save_model is not None:
+        with _output_path(options, "save_model") as path:
+            values = session.copy_local_values()
+            num_parameters = values.size - session.layout.buffer_size
+            save_model(path, session.layout, values[:num_parameters], values[num_parameters:], end_marker)
+        log.info("saved the model in %s", path)
     # Replace the checkpoint only after the model is saved, because it may hold the only other copy.
     if end_marker and options.checkpoint is not None:
         with _best_effort(options, "checkpoint"):
@@ -356,24 +349,6 @@ def _join(
         for callback in round_callbacks:
             callback(record)
 
-    writer: EvalSnapshotWriter | None = None
-    evaluation = options.evaluation
-
-    def on_evaluation(session: Session, round_: int) -> None:
-        nonlocal writer, evaluation
-        if evaluation is None:
-            return
-        values = session.copy_local_values()
-        try:
-            writer = writer or EvalSnapshotWriter(evaluation, values.size)
-        except OSError as error:
-            log.error(
-                "%s cannot be written: %s; training continues without live evaluations", evaluation, error.strerror
-            )
-            evaluation = None
-        else:
-            writer.write(EvalSnapshot(round_, session.elapsed_s, session.steps, values))
-
     with internal_join_options(observer=observer, seen_end_marker=end_marker):
         return join(
             options.servers,
@@ -381,7 +356,6 @@ def _join(
             **{name: getattr(options, name) for name in JOIN_OPTIONS},
             run_name=options.run_id.hex(),
             on_round=on_round if round_callbacks else None,
-            on_evaluation=None if options.evaluation is None else on_evaluation,
             state_dict=None if saved is None else saved["session"],
             metadata=parse_metadata(options.metadata),
             tune_allocator=True,

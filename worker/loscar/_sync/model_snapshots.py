@@ -9,22 +9,14 @@ from loscar._sync.thread_mailbox import CopyRequest, ModelSnapshot, PendingRound
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.sync_schedule import SyncSchedule
 
 
 class SnapshotCopier:
-    """Copies the parameters that a round averages (a snapshot) out of the model, and hands them to the I/O thread.
-
-    Attributes:
-        capture_local_values: If set, this function is called to save the local model before the run's final round.
-        last_local_values: The result of `capture_local_values`, or None if it was not called.
-    """
+    """Copies the parameters that a round averages (a snapshot) out of the model, and hands them to the I/O thread."""
 
     def __init__(self, flat_model: FlatModel, communicator: Communicator, stats: TrainingStats) -> None:
-        self.capture_local_values: Callable[[], Floats] | None = None
-        self.last_local_values: Floats | None = None
         self._flat_model = flat_model
         self._communicator = communicator
         self._stats = stats
@@ -54,9 +46,6 @@ class SnapshotCopier:
 
     def take_snapshot(self, pending: PendingRound, schedule: SyncSchedule) -> None:
         """Copy the buffers and the parameters that the open round averages, and hand them to the I/O thread."""
-        is_first_final_round = pending.announcement.plan.kind.ends_training and self.last_local_values is None
-        if is_first_final_round and self.capture_local_values is not None:
-            self.last_local_values = self.capture_local_values()
         values, copying = self._start_copy(pending.request, lambda: False)
         for _ in copying:
             pass

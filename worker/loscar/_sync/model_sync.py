@@ -172,12 +172,6 @@ class ModelSync:
         """Whether the model includes every update that has arrived."""
         return not self.mailbox.updates and self._merge_in_progress is None
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether there is no synchronization work, however many steps are taken, until the I/O thread queues some."""
-        has_work = self._merge_in_progress is not None or bool(self.communicator.prefetch_requests)
-        return self._schedule.is_automatic and self.mailbox.is_empty and not has_work
-
     # --- Start and end --------------------------------------------------------------------------------------
 
     def start_training(self, overrides: SyncScheduleOverrides) -> None:
@@ -330,8 +324,6 @@ class ModelSync:
         match update:
             case AggregateUpdate(plan=plan):
                 self.round = plan.round
-                if not plan.kind.ends_training:
-                    self.copier.last_local_values = None  # A recovery may have returned to before the final round.
             case CorrectionUpdate(indices) if self._drain is not None:
                 self._drain.mark_unsent(indices)
             case ResetUpdate(buffers=buffers) if buffers is not None:

@@ -19,12 +19,10 @@ class SessionHooks:
 
     Attributes:
         on_round: Called with a record of every merged round.
-        on_evaluation: Called with the round number after every `eval_every`-th round was merged.
         observer: Notified of every contribution and every update of the model.
     """
 
     on_round: Callable[[RoundRecord], None] | None = None
-    on_evaluation: Callable[[int], None] | None = None
     observer: SyncObserver | None = None
 
 
@@ -93,8 +91,3 @@ class RoundReporter:
                 shard=self._server_index,
             )
             self.hooks.on_round(record)
-        if self.hooks.on_evaluation is None or plan.kind.ends_training or plan.kind.is_async:
-            return
-        eval_every = 0 if status.config is None else status.config.eval_every
-        if eval_every > 0 and plan.round % eval_every == 0:
-            self.hooks.on_evaluation(plan.round)

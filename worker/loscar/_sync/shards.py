@@ -11,7 +11,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields, replace
+from dataclasses import fields
 from functools import partial
 from typing import Any
 
@@ -42,11 +42,9 @@ from loscar_proto.system.memory import release_freed_memory
 JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02
 
-PER_SHARD_SETTINGS = frozenset(
-    ("seed", "shard", "rounds", "duration_s", "max_steps", "eval_every", "generation", "generation_round")
-)
+PER_SHARD_SETTINGS = frozenset(("seed", "shard", "rounds", "duration_s", "max_steps", "generation", "generation_round"))
 """Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
-ends and evaluates the run."""
+ends the run."""
 
 
 class ShardedSync:
@@ -78,8 +76,7 @@ class ShardedSync:
         self.model_syncs: list[ModelSync] = []
         for index, (shard_model, communicator) in enumerate(shards):
             communicator.primary = shards[0][1]
-            shard_hooks = hooks if index == 0 else replace(hooks, on_evaluation=None)
-            reporter = RoundReporter(stats, shard_hooks, index, reports_waits=index == 0)
+            reporter = RoundReporter(stats, hooks, index, reports_waits=index == 0)
             self.model_syncs.append(ModelSync(shard_model, communicator, stats, reporter))
         self.primary, *self._secondaries = self.model_syncs
         self.flat_model = flat_model
