@@ -1,4 +1,4 @@
-"""Tests of the model file and the warnings that `loscar worker -- COMMAND` leaves, with real scripts."""
+"""Tests of the model file that `loscar worker -- COMMAND` leaves, with real scripts."""
 
 from __future__ import annotations
 
@@ -17,11 +17,9 @@ from loscar_core.errors import ConfigError
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 
 WAIT_S = 150
-WARNING = "the script did not save the run's final model"
 
 TRAINING = """
-import io, os, sys, torch
-from safetensors.torch import save_model
+import os, sys, torch
 from torch import nn, save
 
 torch.manual_seed(0)
@@ -71,19 +69,15 @@ def named_file(processes: Processes, server: Server, worker: Process) -> Path:
     return path
 
 
-def test_scripts_that_end_first_leave_the_final_model_and_are_warned(processes: Processes, tmp_path: Path) -> None:
+def test_scripts_that_end_first_leave_the_final_model(processes: Processes, tmp_path: Path) -> None:
     """The scripts also have the same seed, and share their directory with a file of the default name."""
     taken = tmp_path / "loscar-model.safetensors"
     taken.write_text("mine")
     server = processes.server("--min-workers", "2", "--linger", "200s")
-    endings = {
-        20: "os.mkdir('sub'); os.chdir('sub'); save({'model': model.state_dict()}, 'short.pt')",
-        40: "os.mkdir('tmp'); save_model(model, 'tmp/long.safetensors'); os.rename('tmp', 'out')",
-    }
+    endings = {20: "os.mkdir('sub'); os.chdir('sub')", 40: ""}
     workers = [start(processes, server, tmp_path, CHANGE_MODEL + code, steps=steps) for steps, code in endings.items()]
-    for worker, saved in zip(workers, ("sub/short.pt", "out/long.safetensors"), strict=True):
+    for worker in workers:
         assert worker.wait(WAIT_S) == 0, worker.err
-        assert f"{WARNING}: the weights in {tmp_path / saved} differ" in worker.err
         assert worker.err.count("train on identical batches") == 1
     assert server.err.count("train on identical batches") == 1
     assert status_of(server.address).phase == "finished"
@@ -93,23 +87,21 @@ def test_scripts_that_end_first_leave_the_final_model_and_are_warned(processes: 
 
 
 @pytest.mark.parametrize(
-    ("ending", "options", "status", "warns"),
+    ("ending", "options", "status"),
     [
-        ("save(model.state_dict(), 'last.pt')\n" + CHANGE_MODEL + "save(model, 'ema.pt')", (), 0, False),
-        (CHANGE_MODEL + "b = io.BytesIO(); save(model, b); open('ema.pt', 'wb').write(b.getvalue())", (), 0, True),
-        ("os._exit(9)", (), 9, False),
-        ("raise AssertionError", ("--exit-on-finish",), 0, False),
-        ("os.remove('new/chosen')", ("--save-model", "new/chosen"), 0, False),
+        (CHANGE_MODEL, (), 0),
+        ("os._exit(9)", (), 9),
+        ("raise AssertionError", ("--exit-on-finish",), 0),
+        ("os.remove('new/chosen')", ("--save-model", "new/chosen"), 0),
     ],
-    ids=["saves the final model", "saves an average", "crashes", "exits on finish", "removes the file"],
+    ids=["changes its model", "crashes", "exits on finish", "removes the file"],
 )
 def test_run_that_ends_first_leaves_the_final_model(
-    processes: Processes, tmp_path: Path, ending: str, options: tuple[str, ...], status: int, warns: bool
+    processes: Processes, tmp_path: Path, ending: str, options: tuple[str, ...], status: int
 ) -> None:
     server = processes.server("--min-workers", "1", "--linger", "200s", *SYNCHRONOUS)
     worker = start(processes, server, tmp_path, ending, *options)
     assert worker.wait(WAIT_S) == status, worker.err
-    assert (WARNING in worker.err) is warns
     expected = "new/chosen" if "--save-model" in options else "loscar-model.safetensors"
     assert named_file(processes, server, worker) == tmp_path / expected
 
@@ -122,7 +114,6 @@ def test_script_that_converts_its_model_before_the_run_ends_gets_the_final_model
     assert worker.wait(WAIT_S) == 0, worker.err
     final = load_file(named_file(processes, server, worker))
     torch.testing.assert_close(final["2.bias"].half(), torch.load(tmp_path / "half.pt")["2.bias"])
-    assert WARNING not in worker.err
 
 
 def test_ranks_of_torchrun_leave_one_file(processes: Processes, tmp_path: Path) -> None:
@@ -147,10 +138,10 @@ def test_run_that_splits_work_warns_only_about_different_batches(
     workers = []
     for index, seed in enumerate(seeds):
         script = tmp_path / f"train{index}.py"
-        script.write_text(TRAINING.replace("manual_seed(0)", f"manual_seed({seed})") + "save(model, __file__ + '.pt')")
+        script.write_text(TRAINING.replace("manual_seed(0)", f"manual_seed({seed})"))
         workers.append(processes.loscar("worker", "--join", server.address, "--", sys.executable, str(script), "20"))
     for worker in workers:
         assert worker.wait(WAIT_S) == 0, worker.err
         assert ("began with different batches" in worker.err) is (seeds[0] != seeds[1])
-        assert not re.search(f"identical batches|{WARNING}", worker.err)
+        assert "identical batches" not in worker.err
         assert "the run's final model is in" in worker.err

@@ -126,9 +126,9 @@ def run_command(args: Namespace) -> int:
     from loscar._attach import startup
     from loscar._attach.attach import no_optimizer_step_error
     from loscar._attach.script_process import ATTACH_ENV_VAR
-    from loscar._attach.script_report import ScriptReport
+    from loscar._attach.script_report import FinalModelRecord
     from loscar_cli.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
-    from loscar_cli.script_results.summary import log_final_model, resolve_model_path
+    from loscar_cli.script_result import log_final_model, resolve_model_path
     from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
     from loscar_proto.system.signals import ShutdownSignalHandler
 
@@ -187,5 +187,5 @@ def run_command(args: Namespace) -> int:
         if status in (0, 1) and joined_marker.exists():
             # If a LoscarError ended the script, the file contains the error's exit code.
             status = int(joined_marker.read_text(encoding="utf-8") or status)
-        log_final_model(ScriptReport(joined_marker.parent), succeeded=status == 0)
+        log_final_model(FinalModelRecord.read(joined_marker.parent), succeeded=status == 0)
     return to_exit_status(status)

@@ -13,7 +13,7 @@ from uuid import uuid4
 
 from torch import nn
 
-from loscar._attach.script_report import FinalModelRecord, ScriptReport
+from loscar._attach.script_report import FinalModelRecord
 from loscar._sync.shards import ShardedClient
 from loscar._torch.module_wrappers import unwrapped_name
 from loscar_core.protocol.global_model_replica import Floats
@@ -30,16 +30,16 @@ class FinalModelWriter:
         model: The module that has joined the run.
         path: The file to write or replace. If None, a new file is created in `directory`.
         directory: The working directory of `loscar worker`.
-        report: Receives the result.
+        report_dir: The directory in which `loscar worker` expects the result.
     """
 
     def __init__(
-        self, client: ShardedClient, model: nn.Module, path: Path | None, directory: Path, report: ScriptReport
+        self, client: ShardedClient, model: nn.Module, path: Path | None, directory: Path, report_dir: Path
     ) -> None:
         self._client = client
         self._path = path
         self._directory = directory
-        self._report = report
+        self._report_dir = report_dir
         self._aliases = _find_aliases(model)
         self._written: tuple[int, int] | None = None  # The file's inode and modification time after the last write.
 
@@ -61,11 +61,10 @@ class FinalModelWriter:
         record = FinalModelRecord(
             path=str(self._path or ""),
             error=error,
-            parameters=[spec.name for spec in layout.parameters],
             is_global=final is not None,
             is_complete={spec.name for spec in layout.frozen} <= {spec.name for spec in layout.buffers},
         )
-        self._report.set_final_model(record)
+        record.write(self._report_dir)
 
     def _save(self, final: tuple[Floats, Floats] | None, path: Path | None, directory: Path) -> Path:
         """Save `final`, or else the local model, to `path` or else a new file in `directory`. Return the file."""

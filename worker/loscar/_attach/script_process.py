@@ -18,8 +18,6 @@ from torch import nn
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
-from loscar._attach.script_report import ScriptReport
-from loscar._attach.written_files import observe_written_files
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar.session import Session
 from loscar_core.errors import LoscarError, SessionFailedError
@@ -40,7 +38,7 @@ def attach_process() -> None:
     logging.getLogger("loscar").propagate = False  # Otherwise a script that configures logging shows lines twice.
     logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
     joined_marker = Path(settings.pop("joined"))
-    on_join = partial(_keep_results, ScriptReport(joined_marker.parent), **settings.pop("final_model"))
+    on_join = partial(_keep_final_model, joined_marker.parent, **settings.pop("final_model"))
     attached = AttachContext(None, joined_marker=joined_marker, on_join=on_join, **settings)
     attached.__enter__()
 
@@ -84,14 +82,13 @@ def attach_process() -> None:
     threading._register_atexit(at_exit)  # type: ignore[attr-defined]
 
 
-def _keep_results(
-    report: ScriptReport, session: Session, model: nn.Module, *, path: str | None, directory: str
+def _keep_final_model(
+    report_dir: Path, session: Session, model: nn.Module, *, path: str | None, directory: str
 ) -> None:
-    """Record the files that the script writes, and save the final model when it arrives, before a crash can lose it."""
-    observe_written_files(report.add_written_file)
+    """Save the final model when it arrives, before a crash can lose it."""
     participant = session._participant
     if participant is not None:  # Of several ranks, only the first has the global model.
-        writer = FinalModelWriter(participant.client, model, Path(path) if path else None, Path(directory), report)
+        writer = FinalModelWriter(participant.client, model, Path(path) if path else None, Path(directory), report_dir)
         participant.on_final_model = writer.write
 
 

@@ -6,11 +6,8 @@ import logging
 import os
 from pathlib import Path
 
-from loscar._attach.script_report import FinalModelRecord, ScriptReport
-from loscar_cli.script_results.checkpoint_reader import read_tensors
-from loscar_cli.script_results.saved_file_check import find_differing_file
+from loscar._attach.script_report import FinalModelRecord
 from loscar_core.errors import ConfigError, ResourceError
-from loscar_proto.formats.model_file import read_end_marker
 
 log = logging.getLogger("loscar")
 
@@ -34,17 +31,12 @@ def resolve_model_path(path: Path | None) -> str | None:
     return str(path.absolute())
 
 
-def log_final_model(report: ScriptReport, *, succeeded: bool) -> None:
-    """Warn if the script saved other weights than the run's final model, and then name the file with that model.
-
-    Args:
-        report: The records of the script's processes.
-        succeeded: Whether the command has exited with the status 0.
+def log_final_model(record: FinalModelRecord | None, *, succeeded: bool) -> None:
+    """Name the file with the run's final model. `succeeded` is whether the command has exited with the status 0.
 
     Raises:
         ResourceError: If the final model could not be written to any file.
     """
-    record = report.read_final_model()
     if record is None:
         if succeeded:
             log.warning("the run's final model did not reach this machine; download it with `loscar fetch`")
@@ -55,26 +47,9 @@ def log_final_model(report: ScriptReport, *, succeeded: bool) -> None:
         )
     if record.error:
         log.error("%s", record.error)
-    if record.is_global:
-        _warn_about_other_weights(record, report.read_written_files())
     log.info(
         "%s final model is in %s%s",
         "the run's" if record.is_global else "this worker's",
         record.path,
         "" if record.is_complete else " (without frozen tensors: load it with strict=False)",
     )
-
-
-def _warn_about_other_weights(record: FinalModelRecord, written_files: list[Path]) -> None:
-    tensors = read_tensors(Path(record.path))
-    parameters = {name: tensors[name] for name in record.parameters if name in tensors}
-    # Only LOSCAR writes an end marker, so such a file is this worker's or that of another worker on this host.
-    script_files = [path for path in written_files if path.is_file() and not read_end_marker(path)]
-    differing = find_differing_file(parameters, script_files)
-    if differing is not None:
-        log.warning(
-            "the script did not save the run's final model: the weights in %s differ from it by %.2g%%. They may be "
-            "this worker's local model, a moving average (EMA) or an earlier checkpoint",
-            differing.path,
-            100 * differing.distance,
-        )

@@ -1,1 +1,0 @@
-"""Checks and reports what `loscar worker -- COMMAND` has saved, after the command has ended."""
