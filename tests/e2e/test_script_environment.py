@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import venv
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Processes, wait_until
+from processes import Processes, status_of, wait_until
 
 from loscar_core.errors import ConfigError
 
@@ -53,6 +54,18 @@ def test_script_joins_without_the_workers_python_path(launch: str, installed_pyt
     assert worker.wait() == 0, worker.err
     assert worker.err.count("joined run") == 1
     assert "without LOSCAR" not in worker.err
+
+
+def test_script_that_imports_torch_in_a_thread_joins_and_leaves_on_sigterm(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--duration", "1h")
+    script = (
+        "import concurrent.futures, signal; concurrent.futures.ThreadPoolExecutor().submit(__import__, 'torch')"
+        f".result(); {TRAIN}; signal.raise_signal(signal.SIGTERM)"
+    )
+    worker = processes.loscar("worker", "--join", server.address, "--", sys.executable, "-c", script)
+    assert worker.wait() == 128 + signal.SIGTERM, worker.err
+    [departure] = status_of(server.address).departures
+    assert departure.reason == "left"
 
 
 @pytest.mark.slow

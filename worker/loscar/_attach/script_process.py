@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import logging
 import os
-import signal
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -28,8 +28,14 @@ ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 """The environment variable that passes the arguments of `AttachContext` and the log level to the command, as JSON."""
 
 
-def attach_process() -> None:
-    """Enter an `attach` block that lasts until this process exits, configured by the variable `ATTACH_ENV_VAR`."""
+def attach_process() -> Callable[[], None]:
+    """Enter an `attach` block that lasts until this process exits, configured by the variable `ATTACH_ENV_VAR`.
+
+    This runs in whichever thread imports torch first.
+
+    Returns:
+        A function that leaves the run at once, for a process that is about to be terminated.
+    """
     settings = json.loads(os.environ[ATTACH_ENV_VAR])
     del settings["startup"]  # Only the start-up hook needs it.
     handler = TqdmLogHandler()
@@ -69,17 +75,14 @@ def attach_process() -> None:
             except LoscarError as exit_error:
                 on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
 
-    def on_sigterm(signum: int, _: object) -> None:
+    def leave() -> None:
         if attached.session is not None and os.getpid() == pid:
-            attached.session.close()  # Otherwise the run would wait for this worker to reconnect.
-        signal.signal(signum, signal.SIG_DFL)
-        signal.raise_signal(signum)
+            attached.session.close()
 
     sys.excepthook = on_uncaught
-    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, on_sigterm)
     # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
     threading._register_atexit(at_exit)  # type: ignore[attr-defined]
+    return leave
 
 
 def _keep_final_model(

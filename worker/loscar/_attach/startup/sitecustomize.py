@@ -12,8 +12,9 @@ import json
 import os
 import shlex
 import shutil
+import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -23,6 +24,14 @@ from typing import Any, NoReturn
 
 class TorchImportHook:
     """An import finder that delegates to the other finders, and calls `attach_process` after torch is imported."""
+
+    _leave_run: Callable[[], None] | None = None
+
+    def on_sigterm(self, signum: int, _: object) -> None:
+        if self._leave_run is not None:
+            self._leave_run()  # Otherwise the run would wait for this worker to reconnect.
+        signal.signal(signum, signal.SIG_DFL)
+        signal.raise_signal(signum)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -44,7 +53,7 @@ class TorchImportHook:
                     print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)
                     print(f"  {_install_hint(settings)}", file=sys.stderr)
                     raise SystemExit(settings["exit_code"]) from None  # Libraries would catch an ImportError.
-                attach_process()
+                self._leave_run = attach_process()
 
             spec.loader.exec_module = execute_and_attach  # type: ignore[method-assign]
         return spec
@@ -80,7 +89,11 @@ if sys.version_info < (3, 12):
 # The environments of `loscar worker` and of the script may each have a copy of this module. A process that has lost
 # the variable cannot join, and `loscar worker` reports it because it has no hook.
 if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHook" for finder in sys.meta_path):
-    sys.meta_path.insert(0, TorchImportHook())
+    _hook = TorchImportHook()
+    sys.meta_path.insert(0, _hook)
+    # Only the main thread may install a signal handler, and another thread may be the first to import torch.
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, _hook.on_sigterm)
     os.open(__file__, os.O_RDONLY)  # Never closed: `loscar worker` recognizes a process with the hook by this file.
 # This module shadows any other sitecustomize module, so import that one too.
 sys.path[:] = [entry for entry in sys.path if Path(entry or ".").resolve() != Path(__file__).resolve().parent]
