@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import prod
 
@@ -57,6 +57,7 @@ class TensorSpec:
         dtype: Name of its dtype, such as "float32" or "bfloat16".
         persistent: Whether the tensor is part of the model's `state_dict`.
         fingerprint: For a frozen tensor, its Euclidean norm, a fixed projection of it, and some of its values.
+        aliases: The other names of a tied tensor, such as `lm_head.weight` for `wte.weight`.
     """
 
     name: str
@@ -64,6 +65,7 @@ class TensorSpec:
     dtype: str
     persistent: bool = field(default=True, compare=False)
     fingerprint: tuple[float, ...] = field(default=(), compare=False)
+    aliases: tuple[str, ...] = field(default=(), compare=False)
 
     def __post_init__(self) -> None:
         if any(side < 0 for side in self.shape):
@@ -104,7 +106,7 @@ class Layout:
             raise ConfigError(
                 f"the model has {self.num_parameters} coordinates; at most {MAX_NUM_PARAMETERS} are supported"
             )
-        names = [tensor.name for tensor in (*self.parameters, *self.buffers)]
+        names = [name for spec in (*self.parameters, *self.buffers) for name in (spec.name, *spec.aliases)]
         if len(set(names)) != len(names):
             raise ConfigError("two tensors of the model have the same name")
 
@@ -202,7 +204,7 @@ def parse_shard(text: str) -> Shard:
 
 def _slice_spec(spec: TensorSpec, low: int, high: int) -> TensorSpec:
     shape = "x".join(map(str, spec.shape))
-    return TensorSpec(f"{spec.name}[{low}:{high} of {shape}]", (high - low,), spec.dtype)
+    return replace(spec, name=f"{spec.name}[{low}:{high} of {shape}]", shape=(high - low,))
 
 
 def unsharded_tensor(spec: TensorSpec) -> tuple[TensorSpec, int, int]:
@@ -211,7 +213,7 @@ def unsharded_tensor(spec: TensorSpec) -> tuple[TensorSpec, int, int]:
     if match is None:
         return spec, 0, spec.size
     shape = tuple(int(side) for side in match[4].split("x"))
-    return TensorSpec(match[1], shape, spec.dtype), int(match[2]), int(match[3])
+    return replace(spec, name=match[1], shape=shape), int(match[2]), int(match[3])
 
 
 def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:

@@ -58,23 +58,31 @@ class InitialModelFile:
                 raise ConfigError(f"--init-from {path}: tensor {name} holds NaN or infinity")
 
     def check(self, layout: Layout) -> None:
-        """Raise ModelMismatchError if the file lacks a trainable parameter, or a tensor has another shape."""
+        """Raise ModelMismatchError if the file lacks a trainable parameter, or a tensor does not fit the layout."""
         if self._checkpoint is not None:
             require_same_layout(self._checkpoint.layout, layout)
             return
         for spec in layout.parameters:
-            name = unsharded_tensor(spec)[0].name
-            if name not in self._entries:
+            tensor = unsharded_tensor(spec)[0]
+            if not self._stored_names(tensor):
                 examples = ", ".join(list(self._entries)[:3])
-                raise ModelMismatchError(f"wrong model: --init-from {self._path} has no {name}; it has {examples}, …")
+                raise ModelMismatchError(
+                    f"wrong model: --init-from {self._path} has no {tensor.name}; it has {examples}, …"
+                )
         for spec in (*layout.parameters, *layout.buffers):
             tensor = unsharded_tensor(spec)[0]
-            entry = self._entries.get(tensor.name)
-            if entry is not None and (tuple(entry["shape"]) != tensor.shape or entry["dtype"] not in _NUMPY_DTYPES):
-                raise ModelMismatchError(
-                    f"wrong model: this worker has {tensor.describe()}, but in --init-from {self._path} it is "
-                    f"{entry['dtype']}{entry['shape']}"
-                )
+            names = self._stored_names(tensor)
+            for name in names:
+                entry = self._entries[name]
+                if tuple(entry["shape"]) != tensor.shape or entry["dtype"] not in _NUMPY_DTYPES:
+                    raise ModelMismatchError(
+                        f"wrong model: this worker has {tensor.describe()}, but in --init-from {self._path} it is "
+                        f"{entry['dtype']}{entry['shape']}"
+                    )
+                if name != names[0] and not np.array_equal(self._tensor_values(name), self._tensor_values(names[0])):
+                    raise ModelMismatchError(
+                        f"wrong model: this worker ties {names[0]} to {name}, but they differ in {self._path}"
+                    )
 
     def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:
         """Copy the file's tensors into the flat float32 vectors `parameters` and `buffers`.
@@ -87,12 +95,16 @@ class InitialModelFile:
             return
         for specs, vector in ((layout.parameters, parameters), (layout.buffers, buffers)):
             for spec, start in zip(specs, tensor_offsets(specs), strict=False):
-                if unsharded_tensor(spec)[0].name in self._entries:
+                if self._stored_names(unsharded_tensor(spec)[0]):
                     vector[start : start + spec.size] = self._shard_values(spec)
+
+    def _stored_names(self, tensor: TensorSpec) -> list[str]:
+        """Return the names under which the file has `tensor`. Libraries keep any or all names of a tied tensor."""
+        return [name for name in (tensor.name, *tensor.aliases) if name in self._entries]
 
     def _shard_values(self, spec: TensorSpec) -> NDArray[Any]:
         tensor, start, stop = unsharded_tensor(spec)
-        values = self._tensor_values(tensor.name)
+        values = self._tensor_values(self._stored_names(tensor)[0])
         if tensor.dtype in FLOATS_PER_INTEGER_DTYPE:
             return np.stack(
                 split_integers_into_floats(values.astype(np.int64), FLOATS_PER_INTEGER_DTYPE[tensor.dtype]), axis=1

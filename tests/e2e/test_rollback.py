@@ -13,7 +13,7 @@ import pytest
 import torch
 from audited_workers import free_address
 from processes import Processes, Server, status_of, wait_until
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file, save_file, save_model
 from torch import nn
 
 import loscar
@@ -71,6 +71,40 @@ def test_file_supplies_the_initial_model(shards: int, processes: Processes, tmp_
     loscar.join(address, model).close()
     assert values_of(model) == {3}
     servers[0].wait_for_output(f"the initial model comes from {file}")
+
+
+def tied_model(value: float) -> nn.Module:
+    """Return a model with tied tensors whose first names are not the first in alphabetical order."""
+    norm = nn.BatchNorm1d(2)
+    model = nn.ModuleDict({"wte": nn.Embedding(40, 2), "norm": norm, "lm_head": nn.Linear(2, 40), "last_norm": norm})
+    model.lm_head.weight = model.wte.weight  # type: ignore[union-attr]
+    for tensor in model.state_dict().values():
+        tensor.fill_(value)
+    return model
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_tied_tensors_are_loaded_under_any_name_and_fetched_under_all(
+    shards: int, processes: Processes, tmp_path: Path
+) -> None:
+    save_model(tied_model(3), str(tmp_path / "initial"))
+    flags = ["--min-workers", "1", "--run-name", "new", "--init-from", str(tmp_path / "initial")]
+    address = ";".join(processes.server(*flags, "--shard", f"{index}/{shards}").address for index in range(shards))
+    model, fetched = tied_model(0), tied_model(0)
+    with loscar.join(address, model) as session:
+        assert values_of(model) == {3}
+        assert processes.loscar("fetch", "--server", address, "--output", str(tmp_path / "fetched")).wait() == 0
+        session.close()
+    fetched.load_state_dict(load_file(tmp_path / "fetched"))
+    assert values_of(fetched) == {3}
+
+
+def test_file_with_different_values_for_tied_tensors_is_rejected(processes: Processes, tmp_path: Path) -> None:
+    tensors = {name: tensor.clone() for name, tensor in tied_model(3).state_dict().items()}
+    save_file(tensors | {"lm_head.weight": torch.zeros(40, 2)}, tmp_path / "untied")
+    server = processes.server("--min-workers", "1", "--init-from", str(tmp_path / "untied"))
+    with pytest.raises(ModelMismatchError, match=r"ties wte\.weight to lm_head\.weight, but they differ"):
+        loscar.join(server.address, tied_model(0))
 
 
 def test_invalid_sources_are_errors_that_change_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +24,8 @@ CONFIG_PATTERNS = ["*.json", "*.txt", "*.model", "*.jinja"]
 
 EXCLUDED_FILE_PATTERNS = {"trainer_state.json", "model.safetensors.index.json"}
 
+CHECKPOINT_NAME = re.compile(r"checkpoint-[0-9]+")
+
 MODULES_FILE = "modules.json"
 """The file in which Sentence Transformers lists a model's modules and their directories."""
 
@@ -40,7 +43,9 @@ def resolve_config_directory(name: str) -> Path:
     """
     directory = Path(name)
     if directory.is_dir():
-        checkpoints = [] if any(directory.glob("*.json")) else directory.glob("checkpoint-[0-9]*")
+        if any(directory.glob("*.json")):
+            return directory
+        checkpoints = [path for path in directory.iterdir() if path.is_dir() and CHECKPOINT_NAME.fullmatch(path.name)]
         return max(checkpoints, key=lambda path: int(path.name.partition("-")[2]), default=directory)
     logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request.
     try:
@@ -87,6 +92,11 @@ def save_pretrained(source: Path, output: Path, layout: Layout, vector: Floats, 
         source_tensors |= load_file(file)
     index = source / f"{weights}.index.json"
     listed = source_tensors.keys() | (json.loads(index.read_bytes())["weight_map"].keys() if index.is_file() else set())
+    # Libraries save a tied tensor under any of its names, or under several. None may keep the source's values.
+    for spec in (*layout.parameters, *layout.buffers):
+        if spec.name in tensors and (source_names := listed & {spec.name, *spec.aliases}):
+            values = tensors.pop(spec.name)
+            tensors |= {name: values.clone() for name in source_names}  # Safetensors rejects shared memory.
     if is_peft:
         omitted = {spec.name for spec in layout.buffers} - source_tensors.keys() if source_tensors else ()
         tensors = _with_prompt(source, {name: value for name, value in tensors.items() if name not in omitted})

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "0bd2b6de0587cdd9dd9196e2b7ec3feddc8d98729f5288c280e2cb33092fadd7"
+SHA256 = "0a4ebc6bd5ffb3b057757a3129eca190e183b58959572d02941df939bafdcb37"

@@ -100,18 +100,20 @@ class Receipt(_message.Message):
     def __init__(self, received_bytes: _Optional[int] = ..., timestamp_ns: _Optional[int] = ...) -> None: ...
 
 class TensorSpec(_message.Message):
-    __slots__ = ("name", "shape", "dtype", "non_persistent", "fingerprint")
+    __slots__ = ("name", "shape", "dtype", "non_persistent", "fingerprint", "aliases")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SHAPE_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
     NON_PERSISTENT_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    ALIASES_FIELD_NUMBER: _ClassVar[int]
     name: str
     shape: _containers.RepeatedScalarFieldContainer[int]
     dtype: str
     non_persistent: bool
     fingerprint: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., dtype: _Optional[str] = ..., non_persistent: bool = ..., fingerprint: _Optional[_Iterable[float]] = ...) -> None: ...
+    aliases: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., dtype: _Optional[str] = ..., non_persistent: bool = ..., fingerprint: _Optional[_Iterable[float]] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Layout(_message.Message):
     __slots__ = ("parameters", "buffers", "frozen", "metadata")

@@ -69,6 +69,7 @@ def layout_to_pb(layout: Layout) -> pb.Layout:
                 dtype=spec.dtype,
                 non_persistent=not spec.persistent,
                 fingerprint=spec.fingerprint,
+                aliases=spec.aliases,
             )
             for spec in specs
         ]
@@ -87,6 +88,8 @@ def layout_from_pb(message: pb.Layout) -> Layout:
 
     count = len(message.parameters) + len(message.buffers) + len(message.frozen)
     check_at_most(count, "number of tensors", MAX_TENSORS)
+    specs = (*message.parameters, *message.buffers, *message.frozen)
+    check_at_most(sum(len(spec.aliases) for spec in specs), "number of aliases", MAX_TENSORS)
     check_at_most(len(message.metadata), "number of metadata entries", MAX_METADATA_ENTRIES)
     metadata = tuple((sanitize_text(entry.key), sanitize_text(entry.value)) for entry in message.metadata)
     return Layout(
@@ -97,10 +100,12 @@ def layout_from_pb(message: pb.Layout) -> Layout:
 def _tensor_spec_from_pb(spec: pb.TensorSpec) -> TensorSpec:
     # The dimensions are multiplied later, which could take minutes if they were unbounded.
     check_at_most(len(spec.shape), "number of tensor dimensions", MAX_TENSOR_NDIM)
-    check_at_most(max(len(spec.name), len(spec.dtype)), "length of a tensor name", MAX_NAME_LENGTH)
+    check_at_most(max(map(len, (spec.name, spec.dtype, *spec.aliases))), "length of a tensor name", MAX_NAME_LENGTH)
     check_at_most(len(spec.fingerprint), "length of a tensor fingerprint", MAX_TENSOR_NDIM)
     shape = tuple(check_at_most(size, "tensor dimension", MAX_NUM_PARAMETERS) for size in spec.shape)
-    return TensorSpec(spec.name, shape, spec.dtype, not spec.non_persistent, tuple(spec.fingerprint))
+    return TensorSpec(
+        spec.name, shape, spec.dtype, not spec.non_persistent, tuple(spec.fingerprint), tuple(spec.aliases)
+    )
 
 
 def position_to_pb(position: Position) -> pb.Position:

@@ -1,7 +1,8 @@
 """Writes a trained model as a safetensors file, keyed by the names of the module's `state_dict`.
 
 The file contains the synchronized parameters and persistent buffers. Floating-point tensors are stored as float32.
-Frozen tensors are not included, so load the file into a module that already has them.
+A tied tensor is stored under each of its names, as `load_state_dict` requires. Frozen tensors are not included, so load
+the file into a module that already has them.
 """
 
 from __future__ import annotations
@@ -61,7 +62,6 @@ def save_model(
     buffers: Floats,
     end_marker: str = "",
     *,
-    aliases: Mapping[str, Iterable[str]] = {},
     temp_path: Path | None = None,
 ) -> None:
     """Write a model atomically. Equal models produce identical files.
@@ -72,7 +72,6 @@ def save_model(
         vector: Flat float32 parameters in the layout's order.
         buffers: Flat float32 buffers in the layout's order.
         end_marker: For a final model, the run's ID and restart counter in hexadecimal; otherwise empty.
-        aliases: Further names under which a tied tensor is stored, by its name in the layout.
         temp_path: The file that is written and then renamed to `path`. The default is safe for one writer at a time.
     """
     # Write the widest dtypes first, so that every tensor is aligned.
@@ -80,7 +79,7 @@ def save_model(
         (
             (replace(spec, name=name), values)
             for spec, values in _persistent_tensors(layout, vector, buffers)
-            for name in (spec.name, *aliases.get(spec.name, ()))
+            for name in (spec.name, *spec.aliases)
         ),
         key=lambda item: (-np.dtype(_file_dtype(item[0])).itemsize, item[0].name),
     )
@@ -102,8 +101,8 @@ def save_model(
 
 def model_file_bytes(layout: Layout) -> int:
     """Return the size in bytes of the tensor data that `save_model` writes for this layout."""
-    specs = (*layout.parameters, *layout.buffers)
-    return sum(np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs if spec.persistent)
+    specs = [spec for spec in (*layout.parameters, *layout.buffers) if spec.persistent]
+    return sum((1 + len(spec.aliases)) * np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs)
 
 
 def read_end_marker(path: Path) -> str:
@@ -116,7 +115,7 @@ def read_end_marker(path: Path) -> str:
 
 
 def iter_named_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[str, NDArray[Any]]]:
-    """Yield the name and values of each tensor that `save_model` would write. Some are views of the arguments."""
+    """Yield the first name and the values of each tensor that `save_model` would write. Some values are views."""
     return (
         (spec.name, _to_file_values(spec, values).reshape(spec.shape))
         for spec, values in _persistent_tensors(layout, vector, buffers)

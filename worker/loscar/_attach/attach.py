@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from torch import nn
 from torch.optim import Optimizer
 from typing_extensions import Self
 
@@ -71,7 +70,7 @@ class AttachContext:
         split_data: Whether shuffled `DataLoader`s read the samples that the server assigns to this worker.
         options: Further keyword arguments for `loscar.join`.
         joined_marker: A file to create after joining, which informs the parent process.
-        on_join: Called with the session and its model after joining.
+        on_join: Called with the session after joining.
 
     Attributes:
         session: The session, or None before the first optimizer step.
@@ -85,7 +84,7 @@ class AttachContext:
         split_data: bool,
         options: dict[str, Any],
         joined_marker: Path | None = None,
-        on_join: Callable[[Session, nn.Module], None] = lambda *_: None,
+        on_join: Callable[[Session], None] = lambda _: None,
     ) -> None:
         self.session: Session | None = None
         self._servers = servers
@@ -243,7 +242,7 @@ class AttachContext:
         log.info("%s joined run %s with %s", self.session.name, self.session.run_name, type(model).__name__)
         self._batches.on_join(self.session)
         self._schedule.on_join(self.session)
-        self._on_join(self.session, model)
+        self._on_join(self.session)
         if self._joined_marker is not None:
             self._joined_marker.write_bytes(b"")  # Also clears the exit code of an earlier, failed attempt.
         self._start_gate_if_needed(self.session, optimizer)

@@ -11,11 +11,8 @@ from itertools import count
 from pathlib import Path
 from uuid import uuid4
 
-from torch import nn
-
 from loscar._attach.script_report import FinalModelRecord
 from loscar._sync.shards import ShardedClient
-from loscar._torch.module_wrappers import unwrapped_name
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_proto.formats.model_file import save_model
 
@@ -27,20 +24,16 @@ class FinalModelWriter:
 
     Args:
         client: The worker's connection to the run.
-        model: The module that has joined the run.
         path: The file to write or replace. If None, a new file is created in `directory`.
         directory: The working directory of `loscar worker`.
         report_dir: The directory in which `loscar worker` expects the result.
     """
 
-    def __init__(
-        self, client: ShardedClient, model: nn.Module, path: Path | None, directory: Path, report_dir: Path
-    ) -> None:
+    def __init__(self, client: ShardedClient, path: Path | None, directory: Path, report_dir: Path) -> None:
         self._client = client
         self._path = path
         self._directory = directory
         self._report_dir = report_dir
-        self._aliases = _find_aliases(model)
         self._written: tuple[int, int] | None = None  # The file's inode and modification time after the last write.
 
     def write(self) -> None:
@@ -74,7 +67,7 @@ class FinalModelWriter:
         target = path or _create_new_file(directory)
         temp_path = target.with_name(f"{target.name}.{uuid4().hex}.part")  # Workers may have the same --save-model.
         try:
-            save_model(target, model.layout, vector, buffers, end_marker, aliases=self._aliases, temp_path=temp_path)
+            save_model(target, model.layout, vector, buffers, end_marker, temp_path=temp_path)
         except BaseException:
             if path is None:
                 target.unlink()
@@ -97,14 +90,3 @@ def _create_new_file(directory: Path) -> Path:
             path.touch(exist_ok=False)
             return path
     raise AssertionError("unreachable")
-
-
-def _find_aliases(module: nn.Module) -> dict[str, list[str]]:
-    """Return the further names of each tied tensor, which `load_state_dict` requires, by the tensor's first name."""
-    names: dict[int, list[str]] = {}
-    for name, tensor in (
-        *module.named_parameters(remove_duplicate=False),
-        *module.named_buffers(remove_duplicate=False),
-    ):
-        names.setdefault(id(tensor), []).append(unwrapped_name(module, name))
-    return {first: others for first, *others in names.values() if others}

@@ -13,8 +13,6 @@ from functools import partial
 from pathlib import Path
 from types import TracebackType
 
-from torch import nn
-
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
@@ -85,13 +83,11 @@ def attach_process() -> Callable[[], None]:
     return leave
 
 
-def _keep_final_model(
-    report_dir: Path, session: Session, model: nn.Module, *, path: str | None, directory: str
-) -> None:
+def _keep_final_model(report_dir: Path, session: Session, *, path: str | None, directory: str) -> None:
     """Save the final model when it arrives, before a crash can lose it."""
     participant = session._participant
     if participant is not None:  # Of several ranks, only the first has the global model.
-        writer = FinalModelWriter(participant.client, model, Path(path) if path else None, Path(directory), report_dir)
+        writer = FinalModelWriter(participant.client, Path(path) if path else None, Path(directory), report_dir)
         participant.on_final_model = writer.write
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 from typing import Any
 
@@ -256,3 +256,13 @@ def _dtype_name(tensor: Tensor) -> str:
 def make_tensor_spec(name: str, tensor: Tensor, *, saved: bool = True, fingerprint: Sequence[float] = ()) -> TensorSpec:
     """Return a tensor's name, shape and dtype as a spec. `saved` says whether the tensor belongs in a model file."""
     return TensorSpec(name, tuple(tensor.shape), _dtype_name(tensor), saved, tuple(fingerprint))
+
+
+def with_aliases(module: nn.Module, specs: Iterable[TensorSpec]) -> tuple[TensorSpec, ...]:
+    """Return the specs of some of a module's tensors, with the other names of each tied tensor."""
+    names: dict[int, list[str]] = {}
+    for named_tensors in (module.named_parameters, module.named_buffers):
+        for name, tensor in named_tensors(remove_duplicate=False):
+            names.setdefault(id(tensor), []).append(unwrapped_name(module, name))
+    aliases = {name: tuple(sorted(set(group) - {name})) for group in names.values() for name in group}
+    return tuple(replace(spec, aliases=aliases.get(spec.name, ())) for spec in specs)

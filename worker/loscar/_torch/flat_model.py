@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec
+from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec, with_aliases
 from loscar._torch.frozen_fingerprints import fingerprint_tensors
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import (
@@ -126,8 +126,8 @@ class FlatModel:
         buffers, self._frozen = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
         self._buffer_sync = BufferSync(buffers)
         self.layout = Layout(
-            tuple(make_tensor_spec(unwrapped_name(module, n), p) for n, p in named),
-            tuple(ref.spec for ref in buffers),
+            with_aliases(module, (make_tensor_spec(unwrapped_name(module, n), p) for n, p in named)),
+            with_aliases(module, (ref.spec for ref in buffers)),
             fingerprint_tensors(self._frozen),
             metadata,
         )
