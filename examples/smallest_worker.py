@@ -38,9 +38,9 @@ def ceil_div(a: int, b: int) -> int:
     return (a + b - 1) // b
 
 
-def bucket_size(selected: int, plan: pb.Plan) -> int:
+def bucket_size(selected: int) -> int:
     """Return the number of coordinates in a bucket: about a quarter of the selected ones, as a multiple of 512."""
-    return min(1 << (20 if plan.large_buckets else 18), max(1 << 14, ceil_div(selected, 2048) * 512))
+    return min(1 << 18, max(1 << 14, ceil_div(selected, 2048) * 512))
 
 
 def digest_bytes(values: np.ndarray) -> bytes:
@@ -289,7 +289,7 @@ class Member:
         self.sent = self.x[self.indices] - self.anchor[self.indices]
         words = 2, plan.selection, self.config.seed, plan.round, self.x.size, plan.count
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
-        size = bucket_size(self.sent.size, plan)
+        size = bucket_size(self.sent.size)
         for bucket, start in enumerate(range(0, self.sent.size, size)):
             values = encode(self.sent[start : start + size], plan.wire_dtype)
             # Only the quantized value counts as sent. The error stays in x - anchor.
@@ -300,7 +300,7 @@ class Member:
             self.send(contribution=message)
 
     def on_aggregate_chunk(self, m: pb.AggregateChunk) -> None:
-        size = bucket_size(self.sent.size, self.plan)
+        size = bucket_size(self.sent.size)
         start = m.bucket * size
         remaining = min(size, self.sent.size - start) - m.offset
         if m.values:  # empty if the snapshot that is being received will cover this bucket

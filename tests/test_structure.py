@@ -54,7 +54,6 @@ def test_constants_of_other_modules_are_not_patched() -> None:
     Durations may be patched, and so may the listed constants, which only their own module reads.
     """
     allowed = {
-        "MIN_ZERO_COPY_BYTES",
         "MIN_FREE_DISK_BYTES",
         "MIN_INCLUSION_TABLE_CAPACITY",
         "PROTOCOL_VERSION",

@@ -45,9 +45,6 @@ class DefaultOptionValue(str):
 DEFAULT_LINK = "rtt=100ms,rate=20mbit"
 DEFAULT_EVAL_EVERY = 5
 _MAX_DURATION_S = 1e9
-FULL_SYNC_FRACTION = 0.05
-"""Maximum fraction of all transferred values that may be spent on full syncs before checkpoints."""
-
 _MAX_INT = (1 << 63) - 1
 
 
@@ -432,17 +429,13 @@ def parse_enum(cls: type[E], option: str, text: str) -> E:
 
 
 def read_server_limits(args: Namespace) -> ServerLimits:
-    """Build the server's limits, including the heartbeat interval and full-sync budget that follow from the options."""
+    """Build the server's limits, including the heartbeat interval that follows from the options."""
     from loscar_core.server.config import ServerLimits
 
     values = read_dataclass_options(ServerLimits, args)
     if hasattr(args, "workers"):  # A command that starts its own workers waits for all of them.
         values["min_workers"] = parse_int("--workers", args.workers, 1)
-    return ServerLimits(
-        **values,
-        heartbeat_s=min(2.0, values["worker_timeout_s"] / 4),
-        full_sync_fraction=FULL_SYNC_FRACTION if getattr(args, "checkpoint_dir", None) is not None else 0.0,
-    )
+    return ServerLimits(**values, heartbeat_s=min(2.0, values["worker_timeout_s"] / 4))
 
 
 def read_token(args: Namespace) -> str | None:

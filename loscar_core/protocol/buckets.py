@@ -6,9 +6,6 @@ downloaded while the last buckets are still being uploaded. A chunk is the slice
 A bucket has a quarter of the selected coordinates, but between 2^14 and 2^18. In a top-k round, a bucket is a range of
 2^22 coordinates, regardless of how many of them are sent. The model's buffers follow in further buckets, as float32.
 These start small and grow, because the buffers that change come first and an unchanged bucket costs nothing.
-
-On fast links, the CPU time for each message and bucket costs more than pipelining saves. A round's plan then raises the
-upper limit to 2^20.
 """
 
 from __future__ import annotations
@@ -19,9 +16,6 @@ from dataclasses import dataclass
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.units import ceil_div
-
-LARGE_BUCKET_FACTOR = 4
-"""Factor by which `RoundPlan.large_buckets` raises `TransferSizes.max_bucket_size`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +42,7 @@ class Bucket:
 
 
 def make_buckets(
-    num_selected: int,
-    buffer_size: int = 0,
-    sizes: TransferSizes = TransferSizes(),
-    bucket_size: int | None = None,
-    *,
-    large: bool = False,
+    num_selected: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes(), bucket_size: int | None = None
 ) -> tuple[Bucket, ...]:
     """Return a round's buckets (ranges that are averaged as a unit): first for the parameters, then for the buffers.
 
@@ -62,13 +51,11 @@ def make_buckets(
         buffer_size: Number of values in the model's buffer vector.
         sizes: Limits and alignment of the buckets.
         bucket_size: Size of the parameter buckets. By default it is a quarter of `num_selected`, within the limits.
-        large: Whether the upper limit is `LARGE_BUCKET_FACTOR` times as high for the parameter buckets.
     """
     buckets: list[Bucket] = []
     alignment = sizes.alignment
     quarter = ceil_div(num_selected, 4 * alignment) * alignment
-    max_size = sizes.max_bucket_size * (LARGE_BUCKET_FACTOR if large else 1)
-    bucket_size = bucket_size or min(max_size, max(sizes.min_bucket_size, quarter))
+    bucket_size = bucket_size or min(sizes.max_bucket_size, max(sizes.min_bucket_size, quarter))
     for start in range(0, num_selected, bucket_size):
         buckets.append(Bucket(len(buckets), start, min(start + bucket_size, num_selected), alignment=alignment))
     start = 0

@@ -23,7 +23,7 @@ from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.model_layout import Layout, Shard
-from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
 
@@ -81,8 +81,8 @@ class SnapshotKind(IntEnum):
 MAX_CHUNK_VALUES = 1 << 20
 """Maximum number of values in one compressed snapshot chunk."""
 
-NUM_RECENT_ROUNDS = MAX_FULL_SYNC_ROUNDS
-"""Number of history entries in a `Hello`, `SnapshotHeader` or `CatchUp`; enough to cover one complete full sync."""
+NUM_RECENT_ROUNDS = MAX_FINAL_ROUNDS
+"""Number of history entries in a `Hello`, `SnapshotHeader` or `CatchUp`; enough to cover all final rounds."""
 
 
 # --- worker to server ---------------------------------------------------------------------------------------

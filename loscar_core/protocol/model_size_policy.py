@@ -12,8 +12,8 @@ from functools import lru_cache
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.units import ceil_div
 
-MAX_FULL_SYNC_ROUNDS = 32
-"""Maximum number of rounds over which a full sync, or the end of a run, is spread."""
+MAX_FINAL_ROUNDS = 32
+"""Maximum number of rounds over which the end of a run is spread."""
 
 MIN_SWEEP_LENGTH = 4
 """Minimum number of rounds in an auto-tuned sweep. A coordinate is then in flight for at most a quarter of the time."""
@@ -43,7 +43,7 @@ class MemoryPolicy:
         selects_ranges: Whether rounds select contiguous ranges by default, which need no index arrays.
         min_sweep_length: Minimum number of rounds that cover the model once, if the server chooses the density.
         preferred_sweep_length: The number of such rounds that saves memory, if the links have time to spare.
-        full_sync_count: Number of coordinates in each round of a full sync and in each final round.
+        final_round_count: Number of coordinates in each final round.
         min_sweeps_for_int4_final: Number of sweeps after which the final rounds may use int4 instead of int8.
         limits_prefetch: Whether a worker copies only a fraction of the model ahead between two steps.
         keeps_unconfirmed_sum: Whether a worker keeps the sum of its contributions to an unconfirmed term, so that it
@@ -66,7 +66,7 @@ class MemoryPolicy:
     selects_ranges: bool
     min_sweep_length: int
     preferred_sweep_length: int
-    full_sync_count: int
+    final_round_count: int
     min_sweeps_for_int4_final: int
     limits_prefetch: bool
     keeps_unconfirmed_sum: bool
@@ -87,14 +87,14 @@ class MemoryPolicy:
         limits = sizes.memory
         large = num_parameters > limits.large_model_size
         very_large = num_parameters >= limits.very_large_model_size
-        full_sync_count = max(limits.large_model_size, ceil_div(num_parameters, MAX_FULL_SYNC_ROUNDS))
+        final_round_count = max(limits.large_model_size, ceil_div(num_parameters, MAX_FINAL_ROUNDS))
         preferred_length = PREFERRED_SWEEP_LENGTH_LARGE_MODEL if large else MIN_SWEEP_LENGTH
         return MemoryPolicy(
             name="very large" if very_large else "large" if large else "standard",
             selects_ranges=large,
             min_sweep_length=MIN_SWEEP_LENGTH_LARGE_MODEL if large else MIN_SWEEP_LENGTH,
             preferred_sweep_length=PREFERRED_SWEEP_LENGTH_VERY_LARGE_MODEL if very_large else preferred_length,
-            full_sync_count=min(num_parameters, full_sync_count),
+            final_round_count=min(num_parameters, final_round_count),
             min_sweeps_for_int4_final=MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL if large else MIN_SWEEPS_FOR_INT4_FINAL,
             limits_prefetch=large,
             keeps_unconfirmed_sum=not large,

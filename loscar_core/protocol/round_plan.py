@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from itertools import takewhile
@@ -46,22 +46,19 @@ class RoundKind(IntEnum):
     """The purpose of a round. The numbers are the values on the wire."""
 
     TRAIN = 0
-    FULL_SYNC = 2
-    """One of the rounds that together cover all coordinates, so that the global model is up to date for a checkpoint.
-    """
-    FINAL = 3
+    FINAL = 1
     """One of the last rounds, which together cover all coordinates. Workers stop training and adopt the global model.
     """
-    END = 4
+    END = 2
     """Not a round, but the announcement that the run has finished."""
-    ASYNC = 5
+    ASYNC = 3
     """A regular round of a single straggler, which the other workers do not wait for."""
-    ASYNC_FINAL = 6
+    ASYNC_FINAL = 4
     """One of a straggler's last rounds, which together cover all coordinates. The straggler stops training."""
 
     @property
     def is_regular(self) -> bool:
-        """Whether this is a training round with the configured or tuned density, not a full sync or a final round."""
+        """Whether this is a training round with the configured or tuned density."""
         return self in (RoundKind.TRAIN, RoundKind.ASYNC)
 
     @property
@@ -85,7 +82,6 @@ class RoundPlan:
         selection: How its coordinates are selected.
         count: Number of selected coordinates, per worker in a top-k round. It is 0 for `RoundKind.END`.
         wire_dtype: Dtype in which its values are sent.
-        large_buckets: Whether its buckets of parameters may be `LARGE_BUCKET_FACTOR` times as large as usual.
     """
 
     round: int
@@ -93,7 +89,6 @@ class RoundPlan:
     selection: SelectionKind
     count: int
     wire_dtype: WireDtype
-    large_buckets: bool = False
 
     def __hash__(self) -> int:
         return hash((self.round, self.count))  # The other fields rarely differ, and hashing enums is slow.
@@ -101,8 +96,7 @@ class RoundPlan:
     def equals_except_round(self, other: RoundPlan) -> bool:
         """Return whether the two plans are equal apart from their round numbers."""
         same_kind = self.kind is other.kind and self.selection is other.selection
-        same_format = self.wire_dtype is other.wire_dtype and self.large_buckets == other.large_buckets
-        return same_kind and same_format and self.count == other.count
+        return same_kind and self.wire_dtype is other.wire_dtype and self.count == other.count
 
     @property
     def is_top_k(self) -> bool:
@@ -152,7 +146,7 @@ def _cached_buckets(
 ) -> tuple[Bucket, ...]:
     if plan.is_top_k:
         return make_buckets(num_parameters, buffer_size, sizes, sizes.top_k_bucket_size)
-    return make_buckets(plan.size(seed, num_parameters), buffer_size, sizes, large=plan.large_buckets)
+    return make_buckets(plan.size(seed, num_parameters), buffer_size, sizes)
 
 
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> SelectionKind:
@@ -202,12 +196,12 @@ def plan_round(
     if stopping or (config.rounds is not None and round_ > config.rounds):
         if config.final_round is FinalRound.DENSE:
             # No later round can send the quantization error of a final round, so it uses at least int4 or int8.
-            min_sweeps = MemoryPolicy.for_model(num_parameters, sizes).min_sweeps_for_int4_final
-            is_long_run = (round_ - 1) * count > min_sweeps * num_parameters
+            policy = MemoryPolicy.for_model(num_parameters, sizes)
+            is_long_run = (round_ - 1) * count > policy.min_sweeps_for_int4_final * num_parameters
             narrowest = WireDtype.INT4 if is_long_run else WireDtype.INT8
             final_dtype = max(wire_dtype, narrowest, key=lambda dtype: dtype.itemsize)
-            final = RoundPlan(round_, RoundKind.FINAL, SelectionKind.ALL, num_parameters, final_dtype)
-            return _covering_all_coordinates(final, num_parameters, sizes)
+            selection = SelectionKind.ALL if policy.final_round_count == num_parameters else SelectionKind.RANGE
+            return RoundPlan(round_, RoundKind.FINAL, selection, policy.final_round_count, final_dtype)
         return make_end_of_run_plan(round_)
     return make_regular_plan(config, num_parameters, sizes, round_, RoundKind.TRAIN, count, wire_dtype)
 
@@ -226,19 +220,6 @@ def make_regular_plan(
     if selection is SelectionKind.ALL or count == num_parameters:
         selection, count = SelectionKind.ALL, num_parameters  # A dense round needs no index array.
     return RoundPlan(round_, kind, selection, count, wire_dtype)
-
-
-def make_full_sync_plan(plan: RoundPlan, num_parameters: int, sizes: TransferSizes) -> RoundPlan:
-    """Return `plan` changed into a round of a full sync, which covers all coordinates in one or several rounds."""
-    return _covering_all_coordinates(replace(plan, kind=RoundKind.FULL_SYNC), num_parameters, sizes)
-
-
-def _covering_all_coordinates(plan: RoundPlan, num_parameters: int, sizes: TransferSizes) -> RoundPlan:
-    """Return `plan` with all coordinates selected, or with one range of them if the model is large."""
-    count = MemoryPolicy.for_model(num_parameters, sizes).full_sync_count
-    if count >= num_parameters:
-        return replace(plan, selection=SelectionKind.ALL, count=num_parameters)
-    return replace(plan, selection=SelectionKind.RANGE, count=count)
 
 
 def num_final_rounds(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> int:

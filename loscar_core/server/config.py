@@ -46,8 +46,6 @@ class ServerLimits:
         heartbeat_s: Seconds between two heartbeats of a worker.
         deadline_latency_factor: How long a round waits for a worker, as a multiple of that worker's median latency.
         max_backlog_rounds: Number of undelivered rounds after which a worker gets a catch-up instead of the aggregates.
-        full_sync_fraction: Maximum fraction of all sent values that full syncs may take; 0 disables them. At a low
-            density the global model lags behind the workers, and a full sync brings it up to date for saving.
         file_allocator: Allocates a zeroed float32 array of the given size in a file; returns None if there is no space.
         initial_model: Source of the initial model, or None to take it from a worker.
         sizes: Bucket and chunk sizes, which must equal those of the workers.
@@ -86,7 +84,6 @@ class ServerLimits:
     deadline_latency_factor: float = 4.0
     slot_ttl_s: float = option(600.0, "reserve a worker's slot for this long after it leaves", "TIME", minimum=0)
     max_backlog_rounds: int = 8
-    full_sync_fraction: float = 0.0
     file_allocator: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
     initial_model: InitialModelSource | None = field(default=None, compare=False, repr=False)
     sizes: TransferSizes = TransferSizes()
@@ -102,8 +99,6 @@ class ServerLimits:
         for name in ("heartbeat_s", "deadline_latency_factor"):
             if not getattr(self, name) > 0:
                 raise ConfigError(f"{name} must be positive, got {getattr(self, name)}")
-        if not 0 <= self.full_sync_fraction < 1:
-            raise ConfigError(f"full_sync_fraction must be in [0, 1), got {self.full_sync_fraction}")
         if self.heartbeat_s * 2 > self.worker_timeout_s:
             raise ConfigError(
                 f"a worker timeout of {self.worker_timeout_s} s needs heartbeats "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member
@@ -69,7 +69,7 @@ class MissingFinalUpdateTracker:
         # An earlier server held the final rounds, or there were none.
         replica = self._aggregator.replica
         final_rounds = [
-            entry.plan.round for entry in replica.history.last(MAX_FULL_SYNC_ROUNDS) if entry.plan.kind.ends_training
+            entry.plan.round for entry in replica.history.last(MAX_FINAL_ROUNDS) if entry.plan.kind.ends_training
         ]
         if replica.position.round not in final_rounds:
             return self._complete_stragglers

@@ -20,7 +20,7 @@ import shutil
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,8 +42,6 @@ _FILE_NAME_PATTERN = re.compile(r"state-(\d{6,})-(\d{12,})\.safetensors")
 _MAX_RUN_NAME_BYTES = 1 << 12
 _MIN_MAPPED_BYTES = 1 << 26
 """Arrays of at least this size (64 MiB) are memory-mapped from a file instead of being held in memory."""
-_PARTIAL_HEADER_BYTES = 1 << 13
-"""Space that a `PartialCheckpoint` reserves for the header, which is written last."""
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 DEFAULT_MAX_CHECKPOINTS = 10
@@ -55,46 +53,6 @@ LATEST_FILE = "latest.json"
 
 ROLLED_BACK_DIR = "abandoned"
 """Subdirectory that receives the checkpoints undone by the last rollback."""
-
-
-class PartialCheckpoint:
-    """The final checkpoint of a large model, written one range of parameters at a time.
-
-    Each of the run's last rounds makes one range final. Writing it immediately leaves little to write at the end.
-
-    Args:
-        path: Temporary path of the file.
-        vector: The server's flat float32 parameter vector.
-    """
-
-    def __init__(self, path: Path, vector: Floats) -> None:
-        self.path = path
-        self.vector = vector
-        self._written: list[slice] = []
-
-    def write_range(self, span: slice) -> None:
-        """Write a range of the parameters and sync it to disk. Raises `OSError` on failure."""
-        descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o666)
-        try:
-            with open(descriptor, "wb", closefd=False) as buffered:
-                self._write_span(buffered, span)
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
-        self._written.append(span)
-
-    def write_remaining(self, file: BinaryIO) -> None:
-        """Write the ranges that are still missing, and seek to the end of the parameters."""
-        start = 0
-        for span in sorted(self._written, key=lambda written: written.start):
-            self._write_span(file, slice(start, span.start))
-            start = span.stop
-        self._write_span(file, slice(start, self.vector.size))
-        file.seek(_PARTIAL_HEADER_BYTES + self.vector.nbytes)
-
-    def _write_span(self, file: BinaryIO, span: slice) -> None:
-        file.seek(_PARTIAL_HEADER_BYTES + self.vector.itemsize * span.start)
-        file.write(as_bytes(self.vector[span]))
 
 
 class CheckpointStore:
@@ -114,7 +72,6 @@ class CheckpointStore:
         self.directory = directory
         self.max_checkpoints = max_checkpoints
         self._last_intact: Path | None = None  # Newest checkpoint that this process has written or read.
-        self._partial: PartialCheckpoint | None = None
         try:
             directory.mkdir(parents=True, exist_ok=True)
             self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o644)
@@ -152,7 +109,6 @@ class CheckpointStore:
 
     def close(self) -> None:
         """Release the directory for another server."""
-        self._discard_partial()
         os.close(self._lock)
 
     def allocate_file_backed_array(self, size: int) -> Floats | None:
@@ -165,28 +121,6 @@ class CheckpointStore:
             The array, or None if it would be small or the disk has too little free space.
         """
         return allocate_file_backed(size, self.directory) if 4 * size >= _MIN_MAPPED_BYTES else None
-
-    def write_final_parameter_range(self, vector: Floats, span: slice) -> None:
-        """Write a range of parameters that will no longer change, in advance of the final checkpoint.
-
-        This blocks on the disk. If it fails, the final checkpoint is later written in full like any other.
-
-        Args:
-            vector: Full parameter vector. The final call of `write` must receive this same array.
-            span: Range of `vector` to write.
-        """
-        if self._partial is None or self._partial.vector is not vector:
-            self._discard_partial()
-            self._partial = PartialCheckpoint(self.directory / "state-end.part", vector)
-        try:
-            self._partial.write_range(span)
-        except OSError:
-            self._discard_partial()
-
-    def _discard_partial(self) -> None:
-        if self._partial is not None:
-            self._partial.path.unlink(missing_ok=True)
-            self._partial = None
 
     def write(self, state: SavedState) -> Path:
         """Write a checkpoint, prune older ones, and return the new file's path.
@@ -203,14 +137,7 @@ class CheckpointStore:
     def _write_file(self, state: SavedState) -> Path:
         arrays = encode_server_state(state)
         path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
-        partial = self._partial
-        if partial is not None and partial.vector is not state.replica.vector:  # This is not the final checkpoint.
-            partial = None
-        header = _encode_header(arrays, state.finish_reason, 0 if partial is None else _PARTIAL_HEADER_BYTES)
-        if partial is not None:
-            self._partial = None
-        if partial is None or not _complete_partial(partial, path, header, arrays):
-            self._write_making_space(path, header, arrays)
+        self._write_making_space(path, _encode_header(arrays, state.finish_reason), arrays)
         sync_directory(self.directory)
         self._last_intact = path
         with contextlib.suppress(OSError):  # An outdated record only names an older checkpoint.
@@ -339,18 +266,6 @@ class CheckpointStore:
         return state
 
 
-def _complete_partial(partial: PartialCheckpoint, path: Path, header: bytes, arrays: NamedArrays) -> bool:
-    """Write the rest of a partial checkpoint and rename it to `path`. On failure, delete it and return False."""
-    try:
-        with open_atomic(path, temp_path=partial.path, keep_existing=True) as file:
-            file.write(header)
-            partial.write_remaining(file)
-            file.writelines(as_bytes(array) for name, array in arrays.items() if name != "vector")
-    except OSError:
-        return False
-    return True
-
-
 def choose_checkpoint_to_prune(rounds: list[int]) -> int:
     """Return the index of the checkpoint whose removal leaves the smallest gap relative to its age.
 
@@ -375,11 +290,9 @@ def _checksums(arrays: dict[str, NDArray[Any]]) -> dict[str, int]:
     return {name: crc32(as_bytes(values)) for name, values in arrays.items()}
 
 
-def _encode_header(arrays: dict[str, NDArray[Any]], finish_reason: str, min_bytes: int = 0) -> bytes:
+def _encode_header(arrays: dict[str, NDArray[Any]], finish_reason: str) -> bytes:
     specs = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
-    return encode_safetensors_header(
-        specs, {"crc": json.dumps(_checksums(arrays)), "finish_reason": finish_reason}, min_bytes
-    )
+    return encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays)), "finish_reason": finish_reason})
 
 
 def _map_large_arrays(path: Path) -> dict[str, NDArray[Any]]:

@@ -8,10 +8,7 @@ import logging
 import math
 import time
 
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position
-from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server import effects as fx
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_server.checkpoint import CheckpointStore
@@ -21,7 +18,7 @@ log = logging.getLogger("loscar.server")
 
 
 class CheckpointSaver:
-    """Saves the run's state periodically, after the whole model has been averaged, and when the server closes.
+    """Saves the run's state periodically and when the server closes.
 
     At most one checkpoint is written at a time. A failed write is logged and does not stop the run. All methods must be
     called on the event loop that owns the state machine.
@@ -44,25 +41,12 @@ class CheckpointSaver:
         self._saved_at_s = -math.inf
         self._save_requested = asyncio.Event()
         self._write_task: asyncio.Task[None] | None = None
-        self._range_task: asyncio.Task[None] | None = None
         self._closed = False
 
-    def on_server_event(self, effect: fx.ServerEffect) -> None:
-        """React to an event of the state machine, if needed, with an early checkpoint or a write of final values."""
-        if self._closed:
-            return
+    def request_save_if_end_is_at_risk(self) -> None:
+        """Request an early checkpoint if only a checkpoint can preserve the end of the run."""
         if self._end_reasons != self._saved_end_reasons and not self._machine.members.by_peer:
             self._save_requested.set()  # No worker is left to relay the stop request to the next server.
-        if not isinstance(effect, fx.RoundCommitted):
-            return
-        if effect.plan.kind is RoundKind.FULL_SYNC:
-            next_round = self._machine.current_round
-            is_sync_complete = next_round is None or next_round.plan.kind is not RoundKind.FULL_SYNC
-            # Only a few checkpoints are kept, so they should not follow each other too closely.
-            if is_sync_complete and time.monotonic() >= self._saved_at_s + self._interval_s / 2:
-                self._save_requested.set()
-        elif effect.plan.kind is RoundKind.FINAL:
-            self._write_final_range(effect.plan)
 
     async def run(self) -> None:
         """Write checkpoints until canceled. After the run has finished, this retries a final checkpoint that failed."""
@@ -90,8 +74,6 @@ class CheckpointSaver:
         if self._closed:
             return
         await self.save()
-        if self._range_task is not None:
-            await self._range_task
         self._store.close()
         self._closed = True
 
@@ -115,8 +97,6 @@ class CheckpointSaver:
             state = await copy_state(self._machine, self._store.allocate_file_backed_array)
             if state is None:
                 return  # A recovery has discarded the state in the meantime.
-            if self._range_task is not None:
-                await self._range_task
             path = await asyncio.to_thread(self._store.write, state)
         except Exception as error:  # Training without checkpoints is better than stopping the run.
             reason = error.strerror if isinstance(error, OSError) else repr(error)
@@ -129,22 +109,3 @@ class CheckpointSaver:
         self._saved_at_s = time.monotonic()
         self._saved_end_reasons = state.finish_reason, state.pending_stop_reason
         log.debug("wrote checkpoint %s", path)
-
-    def _write_final_range(self, plan: RoundPlan) -> None:
-        """Start writing the parameters that one of the run's last rounds has committed, since they will not change."""
-        machine = self._machine
-        if machine.replica is None or plan.selection is not SelectionKind.RANGE:
-            return
-        if machine.phase is ServerPhase.FINISHED:
-            return  # The final checkpoint already covers this range.
-        vector = machine.replica.vector
-        span = plan.indexer(machine.config.seed, vector.size)
-        assert isinstance(span, slice)
-        previous_task = self._range_task
-
-        async def write_range() -> None:
-            if previous_task is not None:
-                await previous_task
-            await asyncio.to_thread(self._store.write_final_parameter_range, vector, span)
-
-        self._range_task = asyncio.create_task(write_range(), name="write final range")

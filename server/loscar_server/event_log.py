@@ -162,7 +162,6 @@ def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
         "selection": plan.selection.value,
         "count": plan.count,
         "wire_dtype": plan.wire_dtype.value,
-        "large_buckets": plan.large_buckets,
     }
 
 
@@ -170,9 +169,7 @@ def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
     """Return the round's settings from a `round` or `async-update` line of the event log."""
     kind = RoundKind[line["kind"].upper()]
     selection = SelectionKind(line["selection"])
-    return RoundPlan(
-        line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]), line["large_buckets"]
-    )
+    return RoundPlan(line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]))
 
 
 def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:

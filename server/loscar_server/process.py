@@ -168,7 +168,7 @@ class ServerProcess:
                 log.info("memory policy: %s", aggregator.memory_policy.describe())
             self._report_ignored_options()
         if self._saver is not None:
-            self._saver.on_server_event(effect)
+            self._saver.request_save_if_end_is_at_risk()
         if self._on_effect is not None:
             self._on_effect(effect)
 

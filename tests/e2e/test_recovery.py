@@ -18,7 +18,6 @@ from torch import nn
 
 import loscar
 from loscar_core.errors import ReplicaDivergedError
-from loscar_server.checkpoint import CheckpointStore
 from loscar_server.event_log import read_events
 
 pytestmark = pytest.mark.timeout(120)
@@ -359,25 +358,6 @@ def test_draining_worker_sends_all_its_progress(processes: Processes, crew: Audi
     assert audit.failures == ["leaver holds another state than w0"], (
         "the only difference must be that the worker left at an earlier round"
     )
-
-
-@pytest.mark.slow
-def test_full_sync_round_is_checkpointed_immediately(processes: Processes, tmp_path: Path) -> None:
-    """At a low density, a full sync happens once it costs a twentieth of the traffic so far.
-
-    The next regular checkpoint would be ten minutes later.
-    """
-    directory = tmp_path / "checkpoints"
-    flags = ["--min-workers", "1", "--density", "0.1", "--local-steps", "1"]
-    server = processes.server(*flags, "--checkpoint-dir", str(directory), "--checkpoint-every", "10m")
-    worker = processes.loscar("worker", "--server", server.address, "--task", "digits")
-    wait_until(lambda: list(directory.glob("*.safetensors")), "a checkpoint")
-    for process in (worker, server):
-        process.signal(signal.SIGKILL)
-        process.wait()
-    saved = CheckpointStore(directory, 3).load_newest()
-    assert saved is not None
-    assert saved.replica.position.round >= 191
 
 
 @pytest.mark.slow

@@ -17,8 +17,8 @@ SMALL = TransferSizes(
     gather_block_size=3,
     memory=MemoryLimits(large_model_size=7),
 )
-"""Sizes that split everything: rounds into many buckets, buckets and catch-ups into many chunks, full syncs and
-final rounds into several rounds, and merges and copies into blocks with steps in between.
+"""Sizes that split everything: rounds into many buckets, buckets and catch-ups into many chunks, the final
+round into several rounds, and merges and copies into blocks with steps in between.
 """
 
 POLICY_SIZES = {

@@ -33,11 +33,7 @@ def test_worker_does_not_report_the_checksum_of_a_partly_overwritten_model() -> 
 
 @pytest.mark.parametrize(
     ("kind", "selection"),
-    [
-        (RoundKind.FINAL, SelectionKind.RANGE),
-        (RoundKind.FULL_SYNC, SelectionKind.RANGE),
-        (RoundKind.END, SelectionKind.ALL),
-    ],
+    [(RoundKind.FINAL, SelectionKind.RANGE), (RoundKind.END, SelectionKind.ALL)],
 )
 def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
     kind: RoundKind, selection: SelectionKind

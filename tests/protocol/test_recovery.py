@@ -30,7 +30,7 @@ DEATHS = {
     "replays": RandomSchedule(cut=0.004, kill=0.001, replays=0.01),
     "clock jumps": RandomSchedule(cut=0.002, kill=0.0005, jumps=0.001, deadlines=True),
     "deadlines and kills": RandomSchedule(cut=0.003, kill=0.001, deadlines=True, slow=True, backlog=2),
-    "dense rounds": RandomSchedule(cut=0.004, kill=0.001, crash=0.001, limits={"full_sync_fraction": 0.3}),
+    "dense rounds": RandomSchedule(cut=0.004, kill=0.001, crash=0.001, density=(1.0,)),
     "stops": RandomSchedule(cut=0.003, kill=0.001, stops=True),
     "traitors": replace(ATTACKERS, kill=0.0007, kills=3),
     "a worker asks for the end": RandomSchedule(cut=0.003, kill=0.001, crash=0.0005, worker_requests_stop=True),
@@ -61,7 +61,7 @@ FAST_LARGE_MODEL_CASES = ["dense rounds", "stops"]
     ],
 )
 def test_invariants_hold_when_servers_of_a_large_model_crash(name: str) -> None:
-    """Full syncs and the end of the run take several rounds, and snapshots have many chunks."""
+    """The end of the run takes several rounds, and snapshots have many chunks."""
     for seed in range(3):
         replace(DEATHS[name], sizes=SMALL).run(seed)
 

@@ -39,7 +39,6 @@ SCHEDULES = {
         density=(0.2,),
         num_parameters=24,
         selections=(SelectionKind.RANGE,),
-        limits={"full_sync_fraction": 0.3},
         sizes=SMALL,
     ),
     "topk and int8": RandomSchedule(cut=0.004, backlog=2, selections=(SelectionKind.TOPK,), wire_dtype=WireDtype.INT8),

@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import Collection
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
-from loscar_core.protocol.buckets import LARGE_BUCKET_FACTOR
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.model_size_policy import PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MemoryPolicy
@@ -87,9 +86,6 @@ MAX_OVERHEAD_FRACTION_LARGE_MODEL = 0.15
 INITIAL_ROUND_BYTES = 1 << 20
 """Payload size of the first rounds, before the links are measured. Small models start with smaller rounds."""
 
-MAX_LARGE_BUCKET_S = 0.008
-"""Time in which a large bucket must cross the slowest link. It bounds the delay that coarser pipelining adds."""
-
 FIRST_TUNING_DELAY_S = 5.0
 """Time from the first commit to the first decision, so that the members have reported their speeds."""
 
@@ -105,7 +101,6 @@ MAX_PAYLOAD_GROWTH_FACTOR = 4
 
 STEP_TIME_WINDOW_STEPS = 8
 MAX_RTT_SAMPLES = 16
-MAX_UPLOAD_SAMPLES = 8
 STEP_RATE_WINDOW_REPORTS = 6
 """Number of heartbeats over which the step rate is measured: ten seconds by default."""
 STEP_CONFIRMATION_INTERVAL_S = 1.0
@@ -113,7 +108,7 @@ STEP_CONFIRMATION_INTERVAL_S = 1.0
 
 
 class WorkerSpeedEstimator:
-    """Estimates a worker's speed from the reports in its heartbeats, and its link's speed from its uploads.
+    """Estimates a worker's speed from the reports in its heartbeats.
 
     Attributes:
         step_s: Seconds per optimizer step, excluding waits; None if not known yet.
@@ -131,9 +126,6 @@ class WorkerSpeedEstimator:
         self._window_start: WorkerReport | None = None
         self._rtt_samples_s: deque[float] = deque(maxlen=MAX_RTT_SAMPLES)
         self._reports: deque[WorkerReport] = deque(maxlen=STEP_RATE_WINDOW_REPORTS)
-        self._upload_started_s = -math.inf
-        self._upload_bytes = 0  # Since the first message.
-        self._upload_samples_s: deque[float] = deque(maxlen=MAX_UPLOAD_SAMPLES)
 
     @property
     def steps_per_s(self) -> float | None:
@@ -147,29 +139,6 @@ class WorkerSpeedEstimator:
     def rtt_s(self) -> float:
         """Shortest recent round-trip time, which excludes queueing behind contributions; 0 if not known yet."""
         return min(self._rtt_samples_s, default=0.0)
-
-    @property
-    def upload_s_per_byte(self) -> float | None:
-        """Seconds per byte of the recent uploads, excluding all waits before their first message; None if not known.
-
-        It is the lower quartile, because a busy CPU makes some uploads slower than the link.
-        """
-        samples = sorted(self._upload_samples_s)
-        return samples[len(samples) // 4] if samples else None
-
-    def on_upload_started(self, now: float) -> None:
-        """Record that the first message of a contribution has arrived."""
-        self._upload_started_s = now
-        self._upload_bytes = 0
-
-    def on_upload_continued(self, num_bytes: int) -> None:
-        """Record that a further message of the contribution has arrived, with `num_bytes` of values."""
-        self._upload_bytes += num_bytes
-
-    def on_upload_finished(self, now: float) -> None:
-        """Record that the contribution is complete."""
-        if self._upload_bytes and self._upload_started_s > -math.inf:  # It may have begun on another stream.
-            self._upload_samples_s.append((now - self._upload_started_s) / self._upload_bytes)
 
     def on_report(self, report: WorkerReport, now: float) -> None:
         """Update the estimates with a heartbeat's report that arrived at `now` on the server's clock."""
@@ -265,7 +234,6 @@ class AutoTuner:
         wire_dtype: Wire dtype of a round.
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
-        large_buckets: Whether all links are so fast that rounds should have fewer and larger buckets.
     """
 
     def __init__(
@@ -278,13 +246,11 @@ class AutoTuner:
         self._tunes_density = fixed_count is None
         self._tunes_dtype = config.wire_dtype is None
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
-        self._large_bucket_size = LARGE_BUCKET_FACTOR * sizes.max_bucket_size
         self._timer = _RoundTimer()
         self._has_reported = False
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
-        self.large_buckets = False
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
             self._set_sweep_length(num_parameters / last_plan.count)
@@ -331,7 +297,6 @@ class AutoTuner:
             A log line after the first decision and whenever the round size changes; otherwise None.
         """
         self._timer.on_decision(now)
-        self.large_buckets = self._allows_large_buckets(speeds)
         if not (self._tunes_density or self._tunes_dtype or self._tunes_pause):
             return None
         measured_bytes = self.round_bytes
@@ -359,14 +324,6 @@ class AutoTuner:
             return None
         self._has_reported = True
         return self._describe(measured_s, fixed_s, step_s)
-
-    def _allows_large_buckets(self, speeds: Collection[WorkerSpeedEstimator]) -> bool:
-        """Return whether rounds have several large buckets' worth of values, and every link sends one quickly."""
-        rates = (speed.upload_s_per_byte for speed in speeds)
-        per_byte_s = max((rate for rate in rates if rate is not None), default=math.inf)
-        limit_s = MAX_LARGE_BUCKET_S * (HYSTERESIS_FACTOR if self.large_buckets else 1)
-        is_fast = per_byte_s * payload_size(self.wire_dtype, self._large_bucket_size) < limit_s
-        return is_fast and self.count > self._large_bucket_size
 
     def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""

@@ -1,6 +1,6 @@
 """Chooses the weights of the contributions to a bucket, from the workers' recent work and the divergence guard.
 
-Synchronous rounds, final rounds, full syncs and the asynchronous rounds of stragglers all get their weights here.
+Synchronous rounds, final rounds and the asynchronous rounds of stragglers all get their weights here.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from loscar_core.protocol.messages import (
     SnapshotKind,
     WorkerMessage,
 )
-from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.worker_identity import worker_id_of
@@ -412,4 +412,4 @@ def _is_valid_plan(plan: RoundPlan, num_parameters: int) -> bool:
     """Return whether a round's settings are valid for a model of this size, so that workers can be sent the round."""
     if plan.kind is RoundKind.END or not 0 < plan.count <= num_parameters:
         return False
-    return plan.kind.is_regular or rounds_to_cover_model(num_parameters, plan.count) <= MAX_FULL_SYNC_ROUNDS
+    return plan.kind.is_regular or rounds_to_cover_model(num_parameters, plan.count) <= MAX_FINAL_ROUNDS

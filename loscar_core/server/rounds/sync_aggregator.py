@@ -20,16 +20,15 @@ from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
 from loscar_core.protocol.model_layout import DTYPE_EPSILON, Layout
-from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import (
     RoundKind,
     RoundPlan,
     covers_all_coordinates,
     make_end_of_run_plan,
-    make_full_sync_plan,
     plan_round,
 )
-from loscar_core.selection.selectors import Indexer, SelectionKind
+from loscar_core.selection.selectors import Indexer
 from loscar_core.server.aggregation.accumulator import RoundAccumulator, WeightFn
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
@@ -93,7 +92,6 @@ class SyncAggregator(Aggregator):
         merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout, merge_precision)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
-        self._sent_since_full_sync = 0  # Values that each worker has sent since the last full sync.
         self._copies: list[list[tuple[Floats, Floats]]] = []  # (source, copy) pairs of each copy in progress.
 
     def _allocate_residual(self) -> Floats:
@@ -108,32 +106,14 @@ class SyncAggregator(Aggregator):
         """Return the settings of the round after the last committed one. `stopping` says whether the run is ending."""
         round_, num_parameters, sizes = self.replica.position.round + 1, self.replica.vector.size, self.limits.sizes
         # If a finished run was extended, its old final rounds must not end it again.
-        recent = self.replica.history.last(MAX_FULL_SYNC_ROUNDS)
+        recent = self.replica.history.last(MAX_FINAL_ROUNDS)
         plans = [entry.plan for entry in recent if entry.position.round > self.config.generation_round]
-        if plans and not plans[-1].kind.is_regular:
-            last = plans[-1]
-            if not covers_all_coordinates(plans, num_parameters) and (last.kind is RoundKind.FINAL or not stopping):
-                return replace(last, round=round_)
-            if last.kind is RoundKind.FINAL:
-                return make_end_of_run_plan(round_)
-        plan = plan_round(
+        if plans and plans[-1].kind is RoundKind.FINAL:
+            is_complete = covers_all_coordinates(plans, num_parameters)
+            return make_end_of_run_plan(round_) if is_complete else replace(plans[-1], round=round_)
+        return plan_round(
             self.config, num_parameters, sizes, round_, self.tuner.count, self.tuner.wire_dtype, stopping=stopping
         )
-        if plan.kind.is_regular and self.tuner.large_buckets:
-            plan = replace(plan, large_buckets=True)
-        if plan.kind.is_regular and plan.count < num_parameters:
-            full_sync = make_full_sync_plan(plan, num_parameters, sizes)
-            return full_sync if self._may_sync_fully(full_sync.count, num_parameters) else plan
-        return plan
-
-    def _may_sync_fully(self, count: int, num_parameters: int) -> bool:
-        """Return whether the traffic budget and the timeout allow averaging the whole model, `count` values a round."""
-        fraction = self.limits.full_sync_fraction
-        if fraction == 0 or fraction * (self._sent_since_full_sync + num_parameters) < num_parameters:
-            return False
-        size_ratio = count / self.tuner.count
-        slowest_s = max((member.stats.latency_s for member in self.members.active()), default=0.0)
-        return size_ratio * slowest_s <= self.limits.round_timeout_s
 
     def start_round(self, plan: RoundPlan, now: float, *, reopened: bool = False) -> None:
         """Open a round for the available members.
@@ -250,7 +230,6 @@ class SyncAggregator(Aggregator):
             return False
         if message.bucket == 0 and message.offset == 0:
             member.stats.record_steps(message)
-            member.stats.speed.on_upload_started(now)
             self.weighting.work.on_contribution(
                 member.name,
                 member.incarnation,
@@ -258,15 +237,12 @@ class SyncAggregator(Aggregator):
                 update_steps=message.update_steps,
                 is_straggler=member.straggler_aggregator is not None,
             )
-        else:
-            member.stats.speed.on_upload_continued(len(message.values))
         if not accumulator.add(member.slot, message):
             return False
         member.stats.record_transfer(now)
         if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 member.stats.record_latency(max(0.0, now - aggregator.pause_end_s))
-                member.stats.speed.on_upload_finished(now)
             member.stats.count_contribution()
         if self.barrier is not None:
             self.barrier.on_bucket_received(member, message.bucket, now)
@@ -344,7 +320,7 @@ class SyncAggregator(Aggregator):
         # A straggler's update is delivered only by the rounds that were committed after it arrived.
         entries = self.replica.inclusion.entries().values()
         last_async = max((entry.round for entry in entries if entry.async_round), default=0)
-        recent = self.replica.history.last(MAX_FULL_SYNC_ROUNDS)
+        recent = self.replica.history.last(MAX_FINAL_ROUNDS)
         plans = [entry.plan for entry in recent if entry.position.round > last_async]
         ended_with_final_round = bool(plans) and plans[-1].kind is RoundKind.FINAL
         return not (ended_with_final_round and covers_all_coordinates(plans, self.replica.vector.size))
@@ -370,8 +346,6 @@ class SyncAggregator(Aggregator):
         plan = accumulator.plan
         accumulator.commit(term, self.members.roster)
         self._update_copies(accumulator.indexer)
-        is_full_sync = plan.selection is SelectionKind.ALL or plan.kind is RoundKind.FULL_SYNC
-        self._sent_since_full_sync = 0 if is_full_sync else self._sent_since_full_sync + plan.count
         complete_slots = accumulator.fully_contributed_slots()
         self.late_members = [
             member for member in self.barrier.active_participants() if member.slot not in complete_slots

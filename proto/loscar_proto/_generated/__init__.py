@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "0a4ebc6bd5ffb3b057757a3129eca190e183b58959572d02941df939bafdcb37"
+SHA256 = "265d12a770c4f96665dcd90b9261e5643fcdfd7efce9505c60e9dc535cd90ae9"

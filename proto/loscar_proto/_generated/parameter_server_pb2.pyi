@@ -10,7 +10,6 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class RoundKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ROUND_KIND_TRAIN: _ClassVar[RoundKind]
-    ROUND_KIND_FULL_SYNC: _ClassVar[RoundKind]
     ROUND_KIND_FINAL: _ClassVar[RoundKind]
     ROUND_KIND_END: _ClassVar[RoundKind]
     ROUND_KIND_ASYNC: _ClassVar[RoundKind]
@@ -22,7 +21,6 @@ class SnapshotKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SNAPSHOT_KIND_CATCH_UP: _ClassVar[SnapshotKind]
     SNAPSHOT_KIND_ANCHOR: _ClassVar[SnapshotKind]
 ROUND_KIND_TRAIN: RoundKind
-ROUND_KIND_FULL_SYNC: RoundKind
 ROUND_KIND_FINAL: RoundKind
 ROUND_KIND_END: RoundKind
 ROUND_KIND_ASYNC: RoundKind
@@ -152,20 +150,18 @@ class TermStart(_message.Message):
     def __init__(self, term: _Optional[int] = ..., first_round: _Optional[int] = ...) -> None: ...
 
 class Plan(_message.Message):
-    __slots__ = ("round", "kind", "selection", "count", "wire_dtype", "large_buckets")
+    __slots__ = ("round", "kind", "selection", "count", "wire_dtype")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
-    LARGE_BUCKETS_FIELD_NUMBER: _ClassVar[int]
     round: int
     kind: RoundKind
     selection: int
     count: int
     wire_dtype: str
-    large_buckets: bool
-    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., large_buckets: bool = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ...) -> None: ...
 
 class CommittedRound(_message.Message):
     __slots__ = ("position", "plan", "digest")

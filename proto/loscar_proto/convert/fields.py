@@ -137,7 +137,6 @@ def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
         selection=plan.selection.selector.code,
         count=plan.count,
         wire_dtype=plan.wire_dtype.value,
-        large_buckets=plan.large_buckets,
     )
 
 
@@ -153,7 +152,6 @@ def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
         selection_from_pb(message.selection),
         check_at_most(message.count, "number of coordinates", MAX_NUM_PARAMETERS),
         wire_dtype,
-        message.large_buckets,
     )
 
 
@@ -249,9 +247,12 @@ def assignment_from_pb(message: pb.DataAssignment) -> DataAssignment:
 
 
 def snapshot_chunk_to_pb(chunk: m.SnapshotChunk) -> pb.SnapshotChunk:
-    """Convert a chunk of a model transfer without its values, which `zero_copy.encode_with_values` appends."""
     return pb.SnapshotChunk(
-        kind=enum_to_pb(chunk.kind), offset=chunk.offset, total=chunk.total, deflated_size=chunk.deflated_size
+        kind=enum_to_pb(chunk.kind),
+        offset=chunk.offset,
+        total=chunk.total,
+        values=bytes(chunk.values),
+        deflated_size=chunk.deflated_size,
     )
 
 

@@ -7,14 +7,13 @@ once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from loscar_core.compression.dtypes import Payload
 from loscar_core.errors import LoscarError, MalformedMessageError, ProtocolError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import PROTOCOL_VERSION
@@ -31,7 +30,6 @@ from loscar_proto.convert.fields import (
     sync_interval_from_pb,
 )
 from loscar_proto.convert.reflection import check_at_most
-from loscar_proto.convert.zero_copy import append_repeated_field, encode_with_values, split_values
 
 M = TypeVar("M")
 
@@ -48,6 +46,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 round=message.round,
                 bucket=message.bucket,
                 offset=message.offset,
+                values=bytes(message.values),
                 checksum=message.checksum,
                 local_steps=message.local_steps,
                 overlap_steps=message.overlap_steps,
@@ -57,9 +56,9 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 total_steps=message.total_steps,
                 update_steps=message.update_steps,
             )
-            return _encode_zero_copy(pb.WorkerMessage, "contribution", contribution, message.values)
+            return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case m.SnapshotChunk():
-            return _encode_zero_copy(pb.WorkerMessage, "snapshot_chunk", snapshot_chunk_to_pb(message), message.values)
+            return pb.WorkerMessage(snapshot_chunk=snapshot_chunk_to_pb(message)).SerializeToString()
         case _:
             return _encode_by_reflection(pb.WorkerMessage, message)
 
@@ -71,7 +70,8 @@ def decode_worker_message(data: bytes) -> m.WorkerMessage:
         MalformedMessageError: The message is invalid.
         VersionMismatchError: The message is a `Hello` of another protocol version.
     """
-    return _decode(pb.WorkerMessage, data, _WORKER_DECODERS, _WORKER_VALUES_FIELDS)[0]
+    with _reporting_malformed_input():
+        return _decode_body(pb.WorkerMessage.FromString(data), _WORKER_DECODERS)
 
 
 def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
@@ -112,14 +112,15 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 round=message.round,
                 bucket=message.bucket,
                 offset=message.offset,
+                values=bytes(message.values),
                 included=message.included,
                 indices=message.indices,
                 base=message.base,
                 total=message.total,
             )
-            return _encode_zero_copy(pb.ServerMessage, "aggregate_chunk", chunk, message.values)
+            return pb.ServerMessage(aggregate_chunk=chunk).SerializeToString()
         case m.SnapshotChunk():
-            return _encode_zero_copy(pb.ServerMessage, "snapshot_chunk", snapshot_chunk_to_pb(message), message.values)
+            return pb.ServerMessage(snapshot_chunk=snapshot_chunk_to_pb(message)).SerializeToString()
         case m.Commit():
             commit = pb.Commit(
                 round=message.round,
@@ -145,12 +146,17 @@ def decode_server_message(data: bytes) -> m.ServerMessage:
 
 def decode_server_messages(data: bytes) -> list[m.ServerMessage]:
     """Parse a serialized `ServerMessage` and those batched with it. Raises `MalformedMessageError` if invalid."""
-    return _decode(pb.ServerMessage, data, _SERVER_DECODERS, _SERVER_VALUES_FIELDS, _BATCH_FIELD)
+    with _reporting_malformed_input():
+        first = pb.ServerMessage.FromString(data)
+        if any(other.batched for other in first.batched):
+            raise MalformedMessageError("batched messages must not be nested")
+        return [_decode_body(message, _SERVER_DECODERS) for message in (first, *first.batched)]
 
 
 def batch_server_messages(first: bytes, others: Sequence[bytes]) -> bytes:
     """Append the serialized messages `others` to the `batched` field of the serialized message `first`."""
-    return append_repeated_field(first, _BATCH_FIELD, others)
+    # Protobuf merges concatenated messages, so `first`, which may be large, need not be parsed.
+    return first + pb.ServerMessage(batched=map(pb.ServerMessage.FromString, others)).SerializeToString()
 
 
 def _welcome_from_pb(message: pb.Welcome) -> m.Welcome:
@@ -232,55 +238,17 @@ _SERVER_DECODERS: dict[str, Callable[[Any], m.ServerMessage]] = _make_decoders(
 )
 
 
-def _values_field_numbers(envelope_type: Any, *bodies: str) -> dict[int, int]:
-    """Map the field number of each named `body` oneof alternative to the number of its `values` field."""
-    fields = [envelope_type.DESCRIPTOR.fields_by_name[body] for body in bodies]
-    return {field.number: field.message_type.fields_by_name["values"].number for field in fields}
-
-
-_WORKER_VALUES_FIELDS = _values_field_numbers(pb.WorkerMessage, "contribution", "snapshot_chunk")
-_SERVER_VALUES_FIELDS = _values_field_numbers(pb.ServerMessage, "aggregate_chunk", "snapshot_chunk")
-_BATCH_FIELD: int = pb.ServerMessage.DESCRIPTOR.fields_by_name["batched"].number
-
-
-def _encode_zero_copy(envelope_type: Any, body: str, message: Any, values: Payload) -> bytes:
-    """Serialize a wrapper message with `message` in its field `body`, adding `values` without protobuf's copies."""
-    field = envelope_type.DESCRIPTOR.fields_by_name[body]
-    return encode_with_values(message, field.number, field.message_type.fields_by_name["values"].number, values)
-
-
-def _decode(
-    envelope_type: Any,
-    data: bytes,
-    decoders: dict[str, Callable[[Any], M]],
-    values_fields: dict[int, int],
-    batch_field: int | None = None,
-) -> list[M]:
-    """Parse a `WorkerMessage` or `ServerMessage`; return its body and those batched in the field `batch_field`."""
+@contextmanager
+def _reporting_malformed_input() -> Iterator[None]:
+    """Turn the errors of parsing and validation into `MalformedMessageError`."""
     try:
-        split = split_values(data, values_fields, batch_field)
-        if split is not None:
-            rest, values = split
-            message = envelope_type.FromString(rest)
-            decoded: Any = _decode_body(message, decoders)
-            if not decoded.values:  # Otherwise the field occurred twice, and protobuf must pick the last one.
-                return [cast(M, replace(decoded, values=values)), *_decode_batched(message, decoders, batch_field)]
-        message = envelope_type.FromString(data)
-        return [_decode_body(message, decoders), *_decode_batched(message, decoders, batch_field)]
+        yield
     except DecodeError as error:
         raise MalformedMessageError(f"not a protocol message: {error}") from None
     except ProtocolError:
         raise
     except (LoscarError, ValueError, OverflowError) as error:
         raise MalformedMessageError(f"malformed message: {error}") from None
-
-
-def _decode_batched(message: Any, decoders: dict[str, Callable[[Any], M]], batch_field: int | None) -> list[M]:
-    if batch_field is None or not message.batched:
-        return []
-    if any(other.batched for other in message.batched):
-        raise MalformedMessageError("batched messages must not be nested")
-    return [_decode_body(other, decoders) for other in message.batched]
 
 
 def _decode_body(message: Any, decoders: dict[str, Callable[[Any], M]]) -> M:

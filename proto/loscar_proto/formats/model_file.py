@@ -31,7 +31,7 @@ _CHUNK_VALUES = 1 << 20
 
 
 def encode_safetensors_header(
-    tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: Mapping[str, str], min_bytes: int = 0
+    tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: Mapping[str, str]
 ) -> bytes:
     """Return the header of a safetensors file, after which the caller writes the raw tensor data.
 
@@ -40,7 +40,6 @@ def encode_safetensors_header(
     Args:
         tensors: Name, NumPy dtype and shape of each tensor, in the order in which they will be written.
         metadata: Key-value pairs to store in the header.
-        min_bytes: The header is padded to at least this length.
     """
     header: dict[str, object] = {"__metadata__": metadata}
     start = 0
@@ -51,7 +50,7 @@ def encode_safetensors_header(
         header[name] = {"dtype": code, "shape": shape, "data_offsets": [start, stop]}
         start = stop
     text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * max(min_bytes - 8 - len(text), -len(text) % 8)
+    text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
 
 

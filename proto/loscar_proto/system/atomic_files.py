@@ -19,9 +19,7 @@ log = logging.getLogger("loscar")
 
 
 @contextlib.contextmanager
-def open_atomic(
-    path: Path, *, mode: int = 0o666, temp_path: Path | None = None, keep_existing: bool = False
-) -> Iterator[BinaryIO]:
+def open_atomic(path: Path, *, mode: int = 0o666, temp_path: Path | None = None) -> Iterator[BinaryIO]:
     """Open a temporary file for writing, and sync it and rename it to `path` when the block exits.
 
     On any failure the temporary file is removed and `path` is left untouched. A device such as /dev/null is written to
@@ -31,7 +29,6 @@ def open_atomic(
         path: Final path of the file.
         mode: Permissions before the umask is applied. On Windows, the file inherits those of its directory.
         temp_path: Temporary path on the same file system. The default, PATH.part, is safe for one writer at a time.
-        keep_existing: Whether to keep the contents of an existing temporary file instead of truncating it.
 
     Raises:
         OSError: The file cannot be written.
@@ -41,7 +38,7 @@ def open_atomic(
             yield cast(BinaryIO, device)
         return
     temp_path = temp_path or path.with_name(path.name + ".part")
-    flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0) | (0 if keep_existing else os.O_TRUNC)
+    flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0) | os.O_TRUNC
     try:
         with open(os.open(temp_path, flags, mode), "wb") as file:
             yield file

@@ -39,7 +39,9 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import config_from_pb, config_to_pb
 from loscar_proto.convert.messages import (
+    batch_server_messages,
     decode_server_message,
+    decode_server_messages,
     decode_worker_message,
     encode_server_message,
     encode_worker_message,
@@ -518,3 +520,18 @@ def test_top_k_round_costs_little_more_than_values_and_indices(
     assert len(counted) == 1
     for num_bytes in counted.pop():
         assert values + indices <= num_bytes <= limit
+
+
+def test_batched_messages_round_trip() -> None:
+    first = m.AggregateChunk(7, 0, 0, memoryview(b"values"), b"\x03")
+    others: list[m.ServerMessage] = [m.HeartbeatReply(5), m.AggregateChunk(7, 1, 0, b"more", b"\x01")]
+    data = batch_server_messages(encode_server_message(first), [encode_server_message(other) for other in others])
+    assert decode_server_messages(data) == [first, *others]
+    with pytest.raises(MalformedMessageError, match="expected one message, got a batch of 3"):
+        decode_server_message(data)
+
+
+def test_nested_batch_is_rejected() -> None:
+    reply = encode_server_message(m.HeartbeatReply(5))
+    with pytest.raises(MalformedMessageError, match="must not be nested"):
+        decode_server_messages(batch_server_messages(reply, [batch_server_messages(reply, [reply])]))

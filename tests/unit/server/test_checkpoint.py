@@ -48,7 +48,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto.formats.checkpoint import encode_server_state
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
-from loscar_server.checkpoint import CheckpointStore, PartialCheckpoint, read_checkpoint
+from loscar_server.checkpoint import CheckpointStore, read_checkpoint
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess
 from loscar_server.service import ParameterService
@@ -317,38 +317,6 @@ def test_damaged_checkpoint_falls_back_to_previous(
         assert str(path) in caplog.text
         assert "trying the one before it" in caplog.text
         assert path.exists(), "the damaged file must be kept for inspection"
-
-
-def test_final_ranges_are_written_ahead_of_last_checkpoint(tmp_path: Path, two_states: list[SavedState]) -> None:
-    """The ranges that were written ahead must not end up in the checkpoint of another state."""
-    older, newer = two_states
-    vector = newer.replica.vector
-    with open_store(tmp_path) as checkpoints:
-        for index_range in slice(14, 21), slice(0, 7), slice(35, 40):
-            checkpoints.write_final_parameter_range(vector, index_range)
-        assert states_equal(read_checkpoint(checkpoints.write(older)), older)
-        path = checkpoints.write(newer)
-        assert states_equal(read_checkpoint(path), newer)
-        assert states_equal(read_checkpoint(checkpoints.write(newer)), newer)
-        checkpoints.write_final_parameter_range(vector, slice(0, 7))
-    assert not list(tmp_path.glob("*.part"))
-
-
-def test_last_checkpoint_is_written_in_full_if_writing_ahead_fails(
-    tmp_path: Path, two_states: list[SavedState], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, "full")
-
-    state = two_states[1]
-    with open_store(tmp_path) as checkpoints:
-        for name in "write_range", "write_remaining":
-            with monkeypatch.context() as patch:
-                checkpoints.write_final_parameter_range(state.replica.vector, slice(0, 7))
-                patch.setattr(PartialCheckpoint, name, full)
-                checkpoints.write_final_parameter_range(state.replica.vector, slice(7, 14))
-                assert states_equal(read_checkpoint(checkpoints.write(state)), state)
-    assert not list(tmp_path.glob("*.part"))
 
 
 def test_other_files_are_left_alone(tmp_path: Path, two_states: list[SavedState]) -> None:

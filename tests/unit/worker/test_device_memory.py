@@ -19,7 +19,7 @@ from loscar._sync.thread_mailbox import PreparedUpdate
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
-from loscar_core.protocol.model_size_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.worker.effects import ContributionsResolved
 
 NUM_PARAMETERS, MAX_OVERHEAD = 124_000_000, 0.05
@@ -66,7 +66,7 @@ class DiscardingCopy(HostCopy):
 def test_merging_copying_and_loading_need_little_device_memory(dtype: torch.dtype) -> None:
     model = nn.ParameterList([nn.Parameter(torch.empty(NUM_PARAMETERS, device="meta", dtype=dtype))])
     view = FlatModel(model)
-    selection = view.select(slice(0, NUM_PARAMETERS // MAX_FULL_SYNC_ROUNDS))
+    selection = view.select(slice(0, NUM_PARAMETERS // MAX_FINAL_ROUNDS))
     values = np.zeros(selection.size, np.float32)
     for keep in (0.0, 0.5, 1.0):
         with Allocations() as merging:

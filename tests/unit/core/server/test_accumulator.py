@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
@@ -71,13 +69,6 @@ def test_huge_contribution_is_rejected_on_arrival_and_leaves_no_trace(wire_dtype
     with pytest.raises(DivergedError):
         upload(accumulator, 0, np.full(SIZE, 1e32, np.float32), cuts=(512,))
     assert accumulator.is_empty
-
-
-def test_large_buckets_divide_a_large_round_into_fewer_buckets() -> None:
-    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.RANGE, 1 << 23, WireDtype.INT2)
-    for large_buckets, size in ((False, 1 << 18), (True, 1 << 20)):
-        buckets = replace(plan, large_buckets=large_buckets).buckets(0, 1 << 28)
-        assert {bucket.size for bucket in buckets} == {size}
 
 
 @pytest.mark.parametrize("position", [0, 1023, 40_000, 70_000 - 1])

@@ -9,7 +9,6 @@ import pytest
 from cluster import make_cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
@@ -265,47 +264,6 @@ def test_tuner_on_a_new_server_resumes_from_the_last_plan() -> None:
     assert last.kind is RoundKind.TRAIN
     resumed = AutoTuner(link.config, link.dimension, TransferSizes(), last)
     assert (resumed.count, resumed.wire_dtype) == (count, dtype)
-
-
-def _speed_of_link(bytes_per_s: float) -> WorkerSpeedEstimator:
-    """Return the estimates for a worker that has uploaded four contributions. A busy CPU delayed two of them."""
-    speed = WorkerSpeedEstimator()
-    for delay_s in (0.0, 1.0, 0.0, 1.0):
-        speed.on_upload_started(10.0)
-        speed.on_upload_continued(1_000_000)
-        speed.on_upload_finished(10.0 + 1_000_000 / bytes_per_s + delay_s)
-    return speed
-
-
-@pytest.mark.parametrize(
-    ("num_parameters", "rates", "expected"),
-    [(124_000_000, (1e8, 1e9), True), (124_000_000, (2.5e7, 1e9), False), (8_000_000, (1e9,), False)],
-)
-def test_buckets_are_large_only_in_large_rounds_on_fast_links(
-    num_parameters: int, rates: tuple[float, ...], expected: bool
-) -> None:
-    link = Link(dimension=num_parameters, config=RunConfig(wire_dtype=WireDtype.INT2, density=1 / 32))
-    tuner = link.run(5)
-    assert not tuner.large_buckets, "no upload has been measured"
-    tuner.autotune([_speed_of_link(rate) for rate in rates], link.now)
-    assert tuner.large_buckets is expected
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_contributions_count_once_when_the_bucket_size_changes_between_rounds(seed: int) -> None:
-    run, rng = make_cluster(3, seed=seed, schedule=seed, sizes=SMALL, rounds=10, density=0.5), random.Random(seed)
-
-    def randomize_bucket_size() -> bool:
-        aggregator = run.machine.aggregator
-        if aggregator is None:
-            return False
-        aggregator.tuner.large_buckets = rng.random() < 0.5
-        return aggregator.ended
-
-    run.run(until=randomize_bucket_size)
-    run.run()
-    run.check_end()
-    assert {line["large_buckets"] for line in run.log if line["event"] == "round"} == {False, True}
 
 
 def test_large_model_with_short_steps_on_a_cpu_bound_link_is_averaged_every_few_steps() -> None:

@@ -11,6 +11,7 @@ from small_sizes import SMALL
 
 from loscar_core.protocol.messages import Commit, OpenRound
 from loscar_core.protocol.term_history import Position
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState
@@ -332,3 +333,25 @@ def test_deadline_checks_grow_linearly_with_the_number_of_members(
             server.contribute(peer)
         assert server.round == before + 1
     assert num_calls < 20 * count * rounds
+
+
+def test_deadline_scales_with_the_size_of_the_round() -> None:
+    """Four rounds take five seconds each on a slow link. The fifth is four times as large."""
+    config = {"selection": SelectionKind.SWEEP, "density": 0.25}
+    server = ScriptedServer(config=config, limits={"round_timeout_s": 1e4}).start(1, 2)
+    assert server.machine.aggregator is not None
+    for round_ in range(1, 5):
+        if round_ == 4:
+            server.machine.aggregator.tuner.count *= 4
+        server.contribute(1)
+        server.tick(server.now + 5)
+        server.contribute(2)
+        for peer in (1, 2):
+            server.drained(peer)
+    opened_s, usual_deadline_s = server.now, 4 * 5.0
+    server.contribute(1)
+    server.tick(opened_s + 4 * usual_deadline_s - 0.1)
+    assert server.round == 4
+    server.tick(opened_s + 4 * usual_deadline_s)
+    assert server.round == 5
+    assert server.member(2).stats.rounds_missed == 1
