@@ -1,11 +1,11 @@
 """Baseline for model transfers: a plain gRPC stream of 1 MiB messages, without LOSCAR's protocol.
 
-    python benchmarks/_bare_transfer.py [--host HOST]
-    python benchmarks/_bare_transfer.py [--host HOST] --from PORT --bytes N
+    python benchmarks/_bare_transfer.py
+    python benchmarks/_bare_transfer.py --from PORT --bytes N
 
 The first form is the server, which prints its port and exits when its standard input closes. The second form is the
-client, which prints the seconds from creating the channel until all bytes are in one array. `large_model.py` and
-`high_bandwidth.py` start both.
+client, which prints the seconds from creating the channel until all bytes are in one array. `large_model.py` starts
+both.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ METHOD = "/bare.Transfer/Down"
 MESSAGE_BYTES = 1 << 20
 
 
-async def serve(host: str) -> None:
+async def serve() -> None:
     payload = np.random.default_rng(0).bytes(MESSAGE_BYTES)
 
     async def down(request: bytes, context: Any) -> None:
@@ -38,17 +38,17 @@ async def serve(host: str) -> None:
     server = grpc.aio.server(options=SERVER_OPTIONS)
     handlers = {"Down": grpc.unary_stream_rpc_method_handler(down)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bare.Transfer", handlers),))
-    port = server.add_insecure_port(f"{host}:0")
+    port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     print(port, flush=True)
     await asyncio.to_thread(sys.stdin.read)
     await server.stop(grace=None)
 
 
-async def fetch(host: str, port: int, size: int) -> float:
+async def fetch(port: int, size: int) -> float:
     started = time.perf_counter()
     received, offset = np.empty(size, np.uint8), 0
-    async with grpc.aio.insecure_channel(f"{host}:{port}", options=CLIENT_OPTIONS) as channel:
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS) as channel:
         call: Any = channel.unary_stream(METHOD)(str(size).encode())
         async for message in call:
             received[offset : offset + len(message)] = np.frombuffer(message, np.uint8)
@@ -59,14 +59,13 @@ async def fetch(host: str, port: int, size: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--from", type=int, dest="port", metavar="PORT")
     parser.add_argument("--bytes", type=int, default=100_000_000)
     args = parser.parse_args()
     if args.port is None:
-        uvloop.run(serve(args.host))
+        uvloop.run(serve())
     else:
-        print(uvloop.run(fetch(args.host, args.port, args.bytes)))
+        print(uvloop.run(fetch(args.port, args.bytes)))
 
 
 if __name__ == "__main__":

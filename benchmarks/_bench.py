@@ -15,7 +15,6 @@ import platform
 import statistics
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
 from datetime import date
 from importlib import metadata
@@ -64,41 +63,6 @@ def run_summary(arguments: Sequence[str], directory: Path) -> dict[str, Any]:
         sys.exit(f"loscar run {' '.join(arguments)} ended with status {process.returncode}:\n{process.stderr.strip()}")
     summary: dict[str, Any] = json.loads(process.stdout)
     return summary
-
-
-def overhead_fractions(directory: Path, workers: int) -> list[float]:
-    """Return each worker's fraction of the run spent in `session.step()`, excluding waits."""
-    fractions = []
-    for i in range(workers):
-        metrics = json.loads((directory / "workers" / f"w{i}.json").read_text(encoding="utf-8"))
-        fractions.append(round(metrics["overhead_seconds"] / metrics["run_seconds"], 5))
-    return fractions
-
-
-def run_seeds(arguments: argparse.Namespace, options: Sequence[str] = ()) -> list[dict[str, Any]]:
-    """Execute `loscar run` with `options` once per seed, and return the metrics of each run."""
-    runs = []
-    with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
-        for seed in parse_seeds(arguments):
-            directory = Path(scratch) / f"seed{seed}"
-            summary = run_summary([*options, "--seed", str(seed)], directory)
-            runs.append(
-                {
-                    "seed": seed,
-                    "accuracy": round(summary["accuracy"], 4),
-                    "loss": round(summary["loss"], 4),
-                    "rounds": summary["rounds"],
-                    "steps": summary["steps"],
-                    "wall_seconds": round(summary["wall_seconds"], 2),
-                    "idle_fraction": [round(f, 5) for f in summary["idle_fraction"]],
-                    "overhead_fraction": overhead_fractions(directory, summary["workers"]),
-                    "bytes_up": summary["bytes_up"],
-                    "bytes_down": summary["bytes_down"],
-                    "contributions": summary["contributions"],
-                }
-            )
-            print(f"seed {seed}: accuracy {runs[-1]['accuracy']:.4f}", file=sys.stderr, flush=True)
-    return runs
 
 
 def machine() -> dict[str, Any]:
@@ -189,7 +153,7 @@ def finish(
         text: Additional text to print.
     """
     met = all(target.met for target in targets)
-    record = {
+    record: dict[str, Any] = {
         "benchmark": name,
         "targets": {target.name: target.threshold for target in targets},
         "met": met,
@@ -198,13 +162,15 @@ def finish(
         "table": {"headings": list(headings), "rows": [[str(cell) for cell in row] for row in rows]},
         "machine": machine(),
     }
+    if not record["machine"]["commit"]:
+        print("warning: the result records no commit, because Git finds no repository here", file=sys.stderr)
     path: Path = arguments.output or RESULTS / f"{name}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
     from benchmarks import _charts  # Imported late, so that it does not affect the measurements.
 
     if name in _charts.CHARTS and find_spec("matplotlib"):
-        chart_path = path.with_suffix(".png") if arguments.output else PLOT_DIR / _charts.file_name(name)
+        chart_path = path.with_suffix(".png") if arguments.output else PLOT_DIR / f"{name}.png"
         _charts.draw(name, record, chart_path)
     if arguments.json:
         print(json.dumps(record))

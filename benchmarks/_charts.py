@@ -25,7 +25,6 @@ Result = dict[str, Any]
 
 GRAY = "#777777"
 LOSCAR: dict[str, Any] = {"color": plots.BLUE, "linewidth": 2.4, "zorder": 3}
-LOSCAR_VARIANT: dict[str, Any] = {"color": plots.BLUE, "linewidth": 1.3, "linestyle": "--"}
 SINGLE_MACHINE: dict[str, Any] = {"color": GRAY, "linewidth": 2.4, "label": "Single machine"}
 STREAMING_DILOCO: dict[str, Any] = {"color": plots.VERMILLION, "linewidth": 1.3, "linestyle": "-."}
 DILOCO: dict[str, Any] = {"color": plots.GREEN, "linewidth": 1.3, "linestyle": ":"}
@@ -75,10 +74,10 @@ def plot_curve(axes: Axes, curve: Curve, style: dict[str, Any], **overrides: Any
     axes.plot(*zip(*curve, strict=True), **(style | overrides))
 
 
-def label_axes(axes: Axes, title: str, x_label: str = "Training time (s)") -> None:
+def label_axes(axes: Axes, title: str) -> None:
     """Add the title, the axis labels and the legend of a loss chart."""
     axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
-    axes.set_xlabel(x_label)
+    axes.set_xlabel("Training time (s)")
     axes.set_ylabel("Test loss (lower is better)")
     axes.legend(loc="upper right")
 
@@ -155,90 +154,8 @@ def race(result: Result) -> Figure:
     return figure
 
 
-def real_sizes(result: Result) -> Figure:
-    """Draw the simulation with the traffic of a large model, averaged over the seeds."""
-    styles = {
-        "agreement": LOSCAR | {"label": "LOSCAR"},
-        "mean": LOSCAR_VARIANT | {"label": "LOSCAR with a plain mean"},
-        "streaming": STREAMING_DILOCO | {"label": "Streaming DiLoCo"},
-        "diloco": DILOCO | {"label": "DiLoCo"},
-        "alone": SINGLE_MACHINE,
-    }
-    curves = {name: mean_curve([run["curve"] for run in result["runs"] if run["way"] == name]) for name in styles}
-    figure = plots.new_figure(3.6)
-    axes = figure.subplots()
-    for name, curve in curves.items():
-        if curve:
-            plot_curve(axes, curve, styles[name])
-    if curves["alone"]:
-        mark_time_saved(axes, curves["agreement"], curves["alone"])
-    settings = result["settings"]
-    traffic = f"the traffic of {settings['params'] / 1e6:.0f}M parameters"
-    label_axes(axes, f"Small GPT with {traffic} on {settings['machines']} simulated machines")
-    return figure
-
-
-def gain(result: Result) -> Figure:
-    """Draw the workers and the single machine of the benchmark with emulated links."""
-    settings = result["settings"]
-    together, alone = (
-        mean_curve([timed_curve(run["losses"][group] or [], settings["seconds"]) for run in result["runs"]])
-        for group in ("together", "alone")
-    )
-    figure = plots.new_figure(3.0)
-    axes = figure.subplots()
-    plot_curve(axes, together, LOSCAR, label="LOSCAR")
-    if alone:
-        plot_curve(axes, alone, SINGLE_MACHINE)
-        mark_time_saved(axes, together, alone)
-    label_axes(axes, f"Small GPT on {settings['workers']} emulated machines and on a single machine")
-    return figure
-
-
-def fine_tuning(result: Result) -> Figure:
-    """Draw one panel for LoRA and one for full fine-tuning."""
-    titles = {"lora": "GPT-2, LoRA fine-tuning", "all": "GPT-2, full fine-tuning"}
-    styles = {
-        4: LOSCAR | {"label": "LOSCAR, 4 machines"},
-        2: LOSCAR_VARIANT | {"label": "LOSCAR, 2 machines"},
-        1: SINGLE_MACHINE,
-    }
-    kinds = [kind for kind in titles if any(run["kind"] == kind for run in result["runs"])]
-    figure = plots.new_figure(3.2)
-    for axes, kind in zip(figure.subplots(1, len(kinds), squeeze=False)[0], kinds, strict=True):
-        curves = {run["team"]: run["curve"] for run in result["runs"] if run["kind"] == kind}
-        for machines, style in styles.items():
-            if machines in curves:
-                plot_curve(axes, curves[machines], style)
-        if 1 in curves and 4 in curves:
-            mark_time_saved(axes, curves[4], curves[1])
-        axes.margins(y=0.22)
-        label_axes(axes, titles[kind])
-    return figure
-
-
-def language_model(result: Result) -> Figure:
-    """Draw the test loss against the number of tokens, with the traffic of each system in the legend."""
-    styles = {"LOSCAR": LOSCAR, "DiLoCo": DILOCO}
-    figure = plots.new_figure(3.0)
-    axes = figure.subplots()
-    for system, metrics in result["ways"].items():
-        curve = [(tokens / 1e6, loss) for tokens, loss in metrics["curve"]]
-        label = f"{system[0].upper()}{system[1:]}: {metrics['traffic_bytes'] / 1e6:,.0f} MB of traffic"
-        plot_curve(axes, curve, styles.get(system, OTHER_SYSTEM), label=label)
-    label_axes(axes, "Test loss and traffic for the same number of tokens", "Tokens of all workers (millions)")
-    return figure
-
-
-CHARTS: dict[str, Callable[[Result], Figure]] = {
-    chart.__name__: chart for chart in (speedup, race, real_sizes, gain, fine_tuning, language_model)
-}
+CHARTS: dict[str, Callable[[Result], Figure]] = {"speedup": speedup, "race": race}
 """The chart of each result that has one, by the name of the result."""
-
-
-def file_name(name: str) -> str:
-    """Return the name of a chart's image in docs/pictures."""
-    return f"{name.replace('_', '-')}.png"
 
 
 def draw(name: str, result: Result, path: Path) -> Path:

@@ -13,7 +13,7 @@ import json
 import re
 import statistics
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from benchmarks._bench import RESULTS, ROOT
@@ -29,68 +29,6 @@ PAGES = sorted(
 def load(name: str) -> dict[str, Any]:
     result: dict[str, Any] = json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
     return result
-
-
-def row(what: str, target: str, measured: str, script: str) -> str:
-    [path] = RESULTS.parent.glob(f"*/{script}.py")
-    return f"| {what} | {target} | {measured} | [`{path.name}`]({path.relative_to(RESULTS.parent)}) |"
-
-
-def basics() -> str:
-    """Return a table of the default run's accuracy and overhead, followed by a line that describes the machine."""
-    job, a9a, session, cli = map(load, ("main_job", "a9a", "session_overhead", "cli_start"))
-    seeds = len(job["runs"])
-    up = [b / r["wall_seconds"] for r in job["runs"] for b in r["bytes_up"]]
-    rows = [
-        row(
-            f"default run (`loscar run`, seeds 0–{seeds - 1}): test accuracy of the global model",
-            f"≥ {job['targets']['accuracy_min']}",
-            f"{job['accuracy_min']:.4f} at worst, {job['accuracy_mean']:.4f} on average",
-            "default_run",
-        ),
-        row(
-            "default run: fraction of the time that a training thread waited",
-            f"≤ {job['targets']['idle_fraction_max']:.0%}",
-            f"{job['idle_fraction_max']:.2%} (and {job['overhead_fraction_max']:.2%} inside `session.step()`)",
-            "default_run",
-        ),
-        row(
-            "default run: payload sent per worker",
-            "",
-            f"{max(up) / 1000:.1f} kB/s at most",
-            "default_run",
-        ),
-        row(
-            f"a9a, 8 heterogeneous workers, density .25, 100 ms (seeds 0–{len(a9a['runs']) - 1}): "
-            "test accuracy of the global model",
-            f"≥ {a9a['targets']['accuracy_min']}",
-            f"{a9a['accuracy_min']:.4f} at worst",
-            "a9a",
-        ),
-        row(
-            "d = 10⁷, density .01, no link delay, default schedule: fraction of a 50 ms step in `session.step()`",
-            f"≤ {session['targets']['share']:.0%}",
-            f"{session['share_max']['default']:.2%}; slowest call {session['step_call_ms_max']['default']:.1f} ms",
-            "session_overhead",
-        ),
-        row(
-            "the same with a round every two steps, the highest possible rate",
-            "",
-            f"{session['share_max']['back-to-back']:.2%}; "
-            f"slowest call {session['step_call_ms_max']['back-to-back']:.1f} ms",
-            "session_overhead",
-        ),
-        row(
-            "`loscar --help`, median, without importing torch",
-            f"< {cli['targets']['seconds_median']} s",
-            f"{cli['seconds_median']:.2f} s" + (", but torch is imported" if cli["imports_torch"] else ""),
-            "cli_start",
-        ),
-    ]
-    m = session["machine"]
-    where = f"{m['system']} on {m['cores']} shared {m['architecture']} cores, Python {m['python']}, torch {m['torch']}"
-    head = "| what | target | measured | script |\n|---|---|---|---|\n"
-    return f"{head}{chr(10).join(rows)}\n\nMeasured on {where}; no GPU."
 
 
 def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -171,33 +109,15 @@ def systems() -> str:
     )
 
 
-def verdicts() -> str:
-    """Return a table of the results that meet or miss their targets."""
-    return grouped("target", lambda result: ("missed", "met")[result["met"]] if result["targets"] else None)
-
-
-def dates() -> str:
-    """Return a table of the results by measurement date."""
-    return grouped("measured", lambda result: result.get("machine", {}).get("date"))
-
-
-def headlines() -> str:
-    """Return a table of the test loss gain of four machines over one, by model size and link rate."""
-    gains = {
-        (size, link): gain
-        for machines, size, link, _, gain in load("real_sizes_grid")["table"]["rows"]
-        if machines == "4"
-    }
-    usual = "20 Mbit/s"
-    measured = [("124 million", usual, "real_sizes"), ("41 million", usual, "real_sizes_41")]
-    measured += [("1 million", usual, "virtual_race"), ("1 million", "2 Mbit/s", "virtual_race_thin")]
-    gains |= {(size, link): f"{load(name)['gain']:.3f}" for size, link, name in measured}
-    links = ["2 Mbit/s", usual, "200 Mbit/s"]
-    rows = [
-        f"| {size} | {' | '.join(gains.get((size, link), '') for link in links)} |"
-        for size in ("1 million", "41 million", "124 million", "1,000 million")
-    ]
-    return "\n".join([f"| parameters | {' | '.join(links)} |", "|---|---|---|---|", *rows])
+def provenance() -> str:
+    """Return a table of all results, with the date and commit of their measurement and their verdict."""
+    rows = []
+    for path in sorted(RESULTS.glob("*.json")):
+        result = load(path.stem)
+        commit = result["machine"].get("commit")
+        verdict = ("met" if result["met"] else "missed") if result["targets"] else "none"
+        rows.append([f"`{path.stem}`", result["machine"]["date"], f"`{commit}`" if commit else "not recorded", verdict])
+    return markdown_table(["result", "date", "commit", "targets"], rows)
 
 
 def fault_summary() -> str:
@@ -236,30 +156,15 @@ def fault_summary() -> str:
     return "\n".join(["| injected faults | losses | date, commit |", "|---|---|---|", *lines])
 
 
-def grouped(heading: str, key: Callable[[dict[str, Any]], str | None]) -> str:
-    """Return a table of result names grouped by `key`. Results whose key is None are omitted."""
-    groups: dict[str, list[str]] = {}
-    for path in sorted(RESULTS.glob("*.json")):
-        result = load(path.stem)
-        if "met" in result and (common := key(result)):
-            groups.setdefault(common, []).append(f"`{path.stem}`")
-    rows = [f"| {common} | {', '.join(names)} |" for common, names in sorted(groups.items())]
-    return "\n".join([f"| {heading} | results |", "|---|---|", *rows])
-
-
 def result_table(name: str) -> str:
     """Return a result's table and verdict as Markdown.
 
     Args:
-        name: NAME for the main table of a result, or NAME.TABLE for an additional one. An optional " COLUMN=VALUE"
-            suffix filters the rows.
+        name: NAME for the main table of a result, or NAME.TABLE for an additional one.
     """
     generators = {
-        "headlines": headlines,
-        "verdicts": verdicts,
-        "dates": dates,
+        "provenance": provenance,
         "tried": fault_summary,
-        "basics": basics,
         "speedup_sentence": speedup_sentence,
         "speedup_by_fleet": speedup_by_fleet,
         "speedup_by_bandwidth": speedup_by_bandwidth,
@@ -268,15 +173,10 @@ def result_table(name: str) -> str:
     }
     if name in generators:
         return generators[name]()
-    name, _, condition = name.partition(" ")
     name, _, table_name = name.partition(".")
     result = load(name)
     chosen = result["tables"][table_name] if table_name else result["table"]
-    headings, rows = chosen["headings"], chosen["rows"]
-    if condition:
-        column, _, value = condition.partition("=")
-        rows = [row for row in rows if row[headings.index(column)] == value]
-    table = markdown_table(headings, rows)
+    table = markdown_table(chosen["headings"], chosen["rows"])
     if table_name or not result["targets"]:
         return table
     return f"{table}\n\n{'The target is met.' if result['met'] else '**The target is missed.**'}"

@@ -192,7 +192,7 @@ def main() -> int:
     arguments.output.mkdir(parents=True, exist_ok=True)
     for name in _charts.CHARTS:
         if arguments.only in (None, name):
-            print(_charts.draw(name, figures.load(name), arguments.output / _charts.file_name(name)))
+            print(_charts.draw(name, figures.load(name), arguments.output / f"{name}.png"))
     for name, draw in PLOTS.items():
         needs_run = name in ("timeline", "losses")
         if arguments.only in (None, name) and not (needs_run and arguments.recorded):

@@ -26,7 +26,7 @@ from torch import nn
 from benchmarks import _bench
 from benchmarks._fleet import Fleet, FleetSimulation
 from benchmarks.speedup import speedup
-from benchmarks.speedup._gpt_worker import CONTEXT, SYMBOLS, lr_at, next_token_loss
+from benchmarks.speedup._gpt import CONTEXT, SYMBOLS, Characters, clipped_adamw, lr_at, next_token_loss
 from benchmarks.speedup.language_model import pretrained
 from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.mnist import Mnist
@@ -45,11 +45,11 @@ class Mlp(Mnist):
         return nn.Sequential(nn.Flatten(), mlp((784, 64, 64, 10)))
 
 
-class SmallGpt(speedup.Gpt):
+class SmallGpt(Characters):
     """The GPT of the speedup benchmark at half its width."""
 
-    def __init__(self, data_dir: Path | None) -> None:
-        super().__init__(data_dir)
+    def __init__(self, _: Path | None) -> None:
+        super().__init__()
         self.configure(batch_size=2, lr=2e-3)
 
     def build_model(self) -> nn.Module:
@@ -107,7 +107,7 @@ class FineTuning(Task):
         return copy.deepcopy(self._base)
 
     def make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        return speedup.clipped_adamw(model, self.lr, weight_decay=0.1)
+        return clipped_adamw(model, self.lr, weight_decay=0.1)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ A join may take 1.1 times as long as a plain gRPC transfer of the model over the
 link, all sessions must close within 3 s of the stop request.
 
     python benchmarks/memory/large_model.py      124 million parameters; five minutes, 9 GB
-    python benchmarks/memory/large_model.py --link rtt=20ms,rate=100mbit --name large_model_100mbit
     python benchmarks/memory/large_model.py --dtype bfloat16 --step 2 --name large_model_bfloat16
 """
 

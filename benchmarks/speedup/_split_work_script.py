@@ -13,8 +13,7 @@ import time
 import torch
 from torch import nn
 
-from benchmarks.speedup._gpt_worker import SYMBOLS, lr_at, next_token_loss, split
-from benchmarks.speedup.loss_gain import symbols
+from benchmarks.speedup._gpt import SYMBOLS, lr_at, next_token_loss, split, symbols
 from loscar.tasks.models import Gpt
 
 STEPS, ACCUMULATION, BATCH_SIZE, LR = 400, 3, 8, 0.0007
@@ -36,7 +35,7 @@ def emulate_speed(model: nn.Module, micro_batch_s: float) -> None:
 def main(output: str, seed: int, micro_batch_s: float) -> None:
     torch.set_num_threads(1)
     torch.manual_seed(seed)
-    train, test = (text.unfold(0, CONTEXT + 1, 1) for text in split(torch.from_numpy(symbols(None))))
+    train, test = (text.unfold(0, CONTEXT + 1, 1) for text in split(torch.from_numpy(symbols())))
     test = test[:: len(test) // TEST_WINDOWS]
     model = Gpt(SYMBOLS, context=CONTEXT, width=208, layers=2, heads=4)
     emulate_speed(model, micro_batch_s)

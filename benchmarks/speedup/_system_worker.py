@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.speedup._gpt_worker import flat, lr_at, new_model, next_token_loss, sample_windows, split
+from benchmarks.speedup._gpt import flat, lr_at, new_model, next_token_loss, sample_windows, split
 from benchmarks.speedup._systems import SYSTEMS, Alone, NodeInfo
 
 

@@ -356,7 +356,7 @@ def bucket(listen: str, directory: str) -> None:
 
 def forgather(listen: str, machines: str, seed: str, directory: str) -> None:
     """Run forgather's server, starting from the shared initial model."""
-    from benchmarks.speedup._gpt_worker import new_model
+    from benchmarks.speedup._gpt import new_model
 
     diloco, checkpoints = map(importlib.import_module, ("forgather.ml.diloco", "forgather.ml.sharded_checkpoint"))
     host, port = listen.split(":")

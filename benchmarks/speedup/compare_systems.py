@@ -12,9 +12,8 @@ alone. The fraction of steps that overran shows how busy this machine was.
     sudo python benchmarks/speedup/compare_systems.py --lose 0.4,0.6                 machine 1 fails and returns
     sudo python benchmarks/speedup/compare_systems.py --slowdown 1,4,10,10           a fleet with one fast machine
 
-Requires Linux and root; `loss_gain.py` compares LOSCAR with one machine without root. The other systems need `pip
-install '.[race]'`. GradientMail and forgather also need Python 3.12, MinIO on the PATH, `pip install
-'gradientmail[s3]'`, and forgather's src directory on the PYTHONPATH.
+Requires Linux and root. The other systems need `pip install '.[race]'`. GradientMail and forgather also need Python
+3.12, MinIO on the PATH, `pip install 'gradientmail[s3]'`, and forgather's src directory on the PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -43,10 +42,9 @@ from torch import nn
 from benchmarks import _bench
 from benchmarks._charts import time_to_loss
 from benchmarks._netns import Network
-from benchmarks.speedup._gpt_worker import BATCH, new_model, next_token_loss, sample_windows, split
+from benchmarks.speedup._gpt import BATCH, TEST_WINDOWS, new_model, next_token_loss, sample_windows, split, symbols
 from benchmarks.speedup._system_worker import WorkerSpec
 from benchmarks.speedup._systems import SYSTEMS, NodeInfo
-from benchmarks.speedup.loss_gain import TEST_WINDOWS, symbols
 from loscar_cli.options import parse_slowdowns
 from loscar_netem.link_spec import LinkSpec, parse_links
 
@@ -241,7 +239,7 @@ def table_of_all(recorded: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 def run_trials(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, Any]]]:
     """Run every system with every seed, and yield the system's name and the metrics."""
-    links, text = parse_links(options.link, 4), symbols(None)
+    links, text = parse_links(options.link, 4), symbols()
     _, test = split(torch.from_numpy(text))
     windows = sample_windows(test, TEST_WINDOWS, torch.Generator().manual_seed(0))
     for seed in map(int, options.seeds.split(",")):

@@ -43,9 +43,8 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks._fleet import Fleet, FleetSimulation
-from benchmarks.speedup._gpt_worker import lr_at
+from benchmarks.speedup._gpt import Characters, clipped_adamw, lr_at
 from benchmarks.speedup.large_models import scaled_sizes
-from benchmarks.speedup.loss_gain_simulated import Characters
 from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.cifar10 import Cifar10
 from loscar.tasks.models import ResNet
@@ -77,28 +76,6 @@ ALONE_LENGTHS = (1.0, 1.5, 2.0, 3.0)
 """Lengths of the fastest machine's schedules, in units of a run."""
 LR_FACTORS = (0.5, 1.0, 2.0)
 """The fastest machine is also trained with these multiples of the task's learning rate, to show that it is the best."""
-
-
-def clipped_adamw(model: nn.Module, lr: float, weight_decay: float) -> torch.optim.Optimizer:
-    """Return AdamW for the trainable parameters, with the gradient norm clipped to 1."""
-    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    optimizer = torch.optim.AdamW(parameters, lr=lr, betas=(0.9, 0.99), weight_decay=weight_decay, fused=True)
-
-    def clip(*_: object) -> None:
-        nn.utils.clip_grad_norm_(parameters, 1.0)
-
-    optimizer.register_step_pre_hook(clip)
-    return optimizer
-
-
-class Gpt(Characters):
-    """A GPT of 0.9 million parameters that learns the characters of Python's standard library."""
-
-    def __init__(self, _: Path | None) -> None:
-        super().__init__(1e-3, [])
-
-    def make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        return clipped_adamw(model, self.lr, weight_decay=0.1)
 
 
 class SmallResNet(Cifar10):
@@ -160,7 +137,7 @@ class Workload:
 
 
 WORKLOADS = {
-    "gpt": Workload(Gpt, 1000, 124e6, (0, 1, 2)),
+    "gpt": Workload(lambda _: Characters(), 1000, 124e6, (0, 1, 2)),
     "cifar10": Workload(SmallResNet, 600, 25e6, (0,), shared_data=True),
     "lora": Workload(Lora, 150, None, (0,), shared_data=True),
 }
