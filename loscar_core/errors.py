@@ -100,7 +100,7 @@ class AuthenticationError(LoscarError):
     summary = "wrong token or certificate"
     exit_code = 11
     grpc_status = "UNAUTHENTICATED"
-    hint = "give the run's token with --token or LOSCAR_TOKEN, and check the certificates"
+    hint = "give the run's token with --token-file or LOSCAR_TOKEN, and check the certificates"
 
 
 class JoinUrlError(AuthenticationError):
@@ -230,7 +230,7 @@ class RejectedError(LoscarError):
     exit_code = 14
     grpc_status = "RESOURCE_EXHAUSTED"
     retriable = True
-    hint = "wait for a worker to leave, or raise the server's limit"
+    hint = "try again later; if the server is full, raise its --max-workers"
 
 
 class SupersededError(LoscarError):

@@ -310,8 +310,8 @@ def add_client_security(parser: ArgumentParser) -> None:
     group = parser.add_argument_group("security")
     text = "the server's join URL or @FILE; replaces address, token and certificate (default: LOSCAR_JOIN)"
     group.add_argument("--join", dest="server", metavar="JOIN_URL", help=text)
-    group.add_argument("--token", help="the run's token (default: LOSCAR_TOKEN)")
-    group.add_argument("--token-file", metavar="FILE", type=Path, help="read the token from this file")
+    text = "file with the run's token (default: the token in LOSCAR_TOKEN)"
+    group.add_argument("--token-file", metavar="FILE", type=Path, help=text)
     text = "CA certificate of the server, or `system` for the CAs that this machine trusts; enables TLS"
     group.add_argument("--tls-ca", metavar="FILE", type=Path, help=text)
     group.add_argument("--insecure", action="store_true", help="allow sending the token to a remote host without TLS")
@@ -319,8 +319,8 @@ def add_client_security(parser: ArgumentParser) -> None:
 
 def add_server_security(parser: ArgumentParser) -> None:
     group = parser.add_argument_group("server security")
-    group.add_argument("--token", help="token that clients must send (default: LOSCAR_TOKEN)")
-    group.add_argument("--token-file", metavar="FILE", type=Path, help="read the token from this file")
+    text = "file with the token that clients must send (default: the token in LOSCAR_TOKEN)"
+    group.add_argument("--token-file", metavar="FILE", type=Path, help=text)
     group.add_argument("--tls-cert", metavar="FILE", type=Path, help="server certificate; enables TLS")
     group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
     group.add_argument("--insecure", action="store_true", help="accept remote clients without TLS or a token")
@@ -410,8 +410,6 @@ def read_run_config(args: Namespace) -> RunConfig:
     values |= {"method": method.to_spec(), "seed": shard.derive_seed(values["seed"])}
     explicit = explicit_options(RunConfig, args)
     explicit_fields = {field.name for name, field, _ in iter_options(RunConfig) if name in explicit}
-    if values["coordinates"] is not None:
-        explicit_fields.add("density")
     # Only shard 0 knows the run's length. Give the other shards a placeholder, so that they pass the check of methods
     # that require a length.
     placeholder = {"rounds": 1} if shard.index else {}
@@ -439,25 +437,21 @@ def read_server_limits(args: Namespace) -> ServerLimits:
 
 
 def read_token(args: Namespace) -> str | None:
-    """Return the token from `--token`, `--token-file` or `LOSCAR_TOKEN`, or None if there is none.
+    """Return the token from `--token-file` or `LOSCAR_TOKEN`, or None if there is none.
 
     Raises:
-        ConfigError: If both options are given, the file cannot be read, or the token is empty.
+        ConfigError: If the file cannot be read or is empty.
     """
-    if args.token is None and args.token_file is None:
+    if args.token_file is None:
         return os.environ.get("LOSCAR_TOKEN") or None
-    if args.token is not None and args.token_file is not None:
-        raise ConfigError("--token and --token-file: give one of them")
-    text: str = args.token
-    if args.token_file is not None:
-        try:
-            text = read_user_text(args.token_file).strip()
-        except (OSError, UnicodeDecodeError) as error:
-            reason = getattr(error, "strerror", None) or "not text"
-            raise ConfigError(f"--token-file {args.token_file}: {reason}") from None
-    if not text:
-        raise ConfigError("the token is empty: omit --token and --token-file to use no token")
-    return text
+    try:
+        token = read_user_text(args.token_file).strip()
+    except (OSError, UnicodeDecodeError) as error:
+        reason = getattr(error, "strerror", None) or "not text"
+        raise ConfigError(f"--token-file {args.token_file}: {reason}") from None
+    if not token:
+        raise ConfigError(f"--token-file {args.token_file} is empty: omit the option to use no token")
+    return token
 
 
 def read_client_security(args: Namespace) -> ClientSecurity:

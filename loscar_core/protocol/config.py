@@ -93,7 +93,6 @@ class RunConfig:
         maximum=1,
         allows_auto=True,
     )
-    coordinates: int | None = option(None, "number of weights per round, instead of --density", "K", minimum=1)
     selection: SelectionKind | None = option(
         None,
         f"how weights are selected: auto, {', '.join(kind.value for kind in SelectionKind)}",
@@ -172,7 +171,7 @@ class RunConfig:
         """Yield (field name, default) for each setting that the other settings prevent the server from tuning."""
         if self.selection is SelectionKind.ALL:
             yield "density", 1.0
-        if self.has_fixed_sync_schedule or self.coordinates is not None or self.selection in TOP_K_SELECTIONS:
+        if self.has_fixed_sync_schedule or self.selection in TOP_K_SELECTIONS:
             yield "density", DEFAULT_DENSITY
         if self.has_fixed_sync_schedule:
             yield from (("wire_dtype", WireDtype.FLOAT32), ("sync_interval_s", DEFAULT_SYNC_INTERVAL_S))
@@ -232,14 +231,5 @@ class RunConfig:
         """Return the number of coordinates per round that the options ask for, or None if the server tunes it.
 
         `round_plan.resolve_num_coordinates` adjusts this number to what the selection can provide.
-
-        Raises:
-            ConfigError: If `coordinates` exceeds `num_parameters`.
         """
-        if self.coordinates is None:
-            return None if self.density is None else num_coordinates_for_density(self.density, num_parameters)
-        if self.coordinates > num_parameters:
-            raise ConfigError(
-                f"{self.coordinates} coordinates per round were requested, but the model has only {num_parameters}"
-            )
-        return self.coordinates
+        return None if self.density is None else num_coordinates_for_density(self.density, num_parameters)

@@ -159,11 +159,7 @@ def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSiz
 
 
 def resolve_num_coordinates(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> int | None:
-    """Return the number of coordinates in a regular round, or None if the server tunes it.
-
-    Raises:
-        ConfigError: If the configuration asks for more coordinates than the model has.
-    """
+    """Return the number of coordinates in a regular round, or None if the server tunes it."""
     requested = config.requested_num_coordinates(num_parameters)
     if requested is None:
         return None

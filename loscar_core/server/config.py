@@ -43,8 +43,10 @@ class ServerLimits:
         min_workers: Number of workers that round 1 waits for. If None, it opens `start_delay_s` after the last join.
         minority: A term and round from which a minority of the workers may resume the run here, although they know
             other servers. If the run also continues elsewhere, the progress of one of the two sides is lost.
+        max_parameters: Size of the largest model that a worker can make this server allocate.
         heartbeat_s: Seconds between two heartbeats of a worker.
         deadline_latency_factor: How long a round waits for a worker, as a multiple of that worker's median latency.
+        slot_ttl_s: Seconds for which a worker's slot stays reserved after it has left.
         max_backlog_rounds: Number of undelivered rounds after which a worker gets a catch-up instead of the aggregates.
         file_allocator: Allocates a zeroed float32 array of the given size in a file; returns None if there is no space.
         initial_model: Source of the initial model, or None to take it from a worker.
@@ -79,10 +81,10 @@ class ServerLimits:
         parse=parse_position,
     )
     max_workers: int = option(4096, "maximum number of workers", "N", minimum=1)
-    max_parameters: int = option(64 * 10**9, "maximum number of model parameters", "N", name="max_params", minimum=1)
+    max_parameters: int = 64 * 10**9
     heartbeat_s: float = 2.0
     deadline_latency_factor: float = 4.0
-    slot_ttl_s: float = option(600.0, "reserve a worker's slot for this long after it leaves", "TIME", minimum=0)
+    slot_ttl_s: float = 600.0
     max_backlog_rounds: int = 8
     file_allocator: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
     initial_model: InitialModelSource | None = field(default=None, compare=False, repr=False)

@@ -457,9 +457,9 @@ class ServerStateMachine(ServerState):
             size = hello.layout.num_parameters + hello.layout.buffer_size
             if size > self.limits.max_parameters:
                 raise RejectedError(
-                    f"the model has {size} coordinates; this server accepts at most {self.limits.max_parameters}"
+                    f"the model has {size} coordinates; this server accepts at most {self.limits.max_parameters}, "
+                    "so split the model among several servers"
                 )
-            self.config.requested_num_coordinates(hello.layout.num_parameters)
             if self.limits.initial_model is not None:
                 self.limits.initial_model.check(hello.layout)
             return

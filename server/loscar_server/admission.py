@@ -58,7 +58,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     Args:
         token: Bearer token that calls must present, an object that verifies the individual tokens in join URLs (server
             addresses with credentials), or None to admit all calls.
-        limits: Limits on streams and joins.
+        count_members: Returns the number of workers that are members of the run.
 
     Attributes:
         bandwidth: The limit that all worker streams and model downloads share.
@@ -66,11 +66,14 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         revoked_names: Names of the revoked join URLs, refreshed every few seconds by `monitor_connections`.
     """
 
-    def __init__(self, token: str | JoinUrlIssuer | None, limits: StreamLimits) -> None:
+    def __init__(
+        self, token: str | JoinUrlIssuer | None, limits: StreamLimits, count_members: Callable[[], int]
+    ) -> None:
         self.limits = limits
         self.bandwidth = BandwidthLimit(limits.max_bandwidth)
         self.rejections = RejectionTable()
         self._token = token
+        self._count_members = count_members
         self._streams_by_host: Counter[str] = Counter()
         self._probes_by_host: Counter[str] = Counter()
         self._authenticated: set[PeerAddress] = set()  # Connections that have made an authenticated call.
@@ -207,7 +210,8 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     async def _admit_stream(self, context: Context) -> AsyncIterator[str]:
         self._mark_authenticated(context)
         host = peer_host(context)
-        if self._streams_by_host[host] >= self.limits.streams_per_host:
+        # Behind a proxy or NAT, all workers have the same host. Only --max-workers limits their number.
+        if self._streams_by_host[host] >= self.limits.streams_per_host + self._count_members():
             await self.reject(context, RejectedError(f"{host} has {self._streams_by_host[host]} streams already"))
         self._streams_by_host[host] += 1
         try:

@@ -18,6 +18,8 @@ class StreamLimits:
 
     Attributes:
         max_bandwidth: Limit in bytes per second, or None.
+        streams_per_host: Number of streams that one host may have open in addition to one for each member of the run.
+        joins_per_second: Maximum rate of new worker streams. A worker that is rejected tries again.
         max_fetches: Maximum number of concurrent model downloads, from all hosts together.
         hello_timeout_s: Time within which a stream must send `Hello`, and a connection must make an authenticated call.
         stall_timeout_s: Time after which a stream is closed if its peer reads nothing.
@@ -26,9 +28,9 @@ class StreamLimits:
     max_bandwidth: float | None = option(
         None, "limit the traffic of all workers together, in each direction", "RATE", parse=parse_bandwidth_limit
     )
-    streams_per_host: int = option(512, "maximum number of open streams per client host", "N", minimum=1)
-    joins_per_second: int = option(200, "maximum number of new worker streams per second", "N", minimum=1)
     max_all_reduce_bytes: int = option(10**9, "memory limit for `session.all_reduce`", "BYTES", minimum=0)
+    streams_per_host: int = 512
+    joins_per_second: int = 200
     max_fetches: int = 16
     hello_timeout_s: float = 10.0
     stall_timeout_s: float = 120.0

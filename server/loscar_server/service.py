@@ -99,7 +99,9 @@ class ParameterService:
         self.first_round = 0
         self.finished = asyncio.Event()
         self.step_down_reason: str | None = None
-        self.admission = AdmissionInterceptor(token, stream_limits or StreamLimits())
+        self.admission = AdmissionInterceptor(
+            token, stream_limits or StreamLimits(), lambda: len(machine.members.by_peer)
+        )
         self._on_effect = on_effect
         self._allocate_copy = allocate_copy
         self._streams = StreamTable()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from paths import HARNESS
-from processes import Process, Processes, descendants, wait_until
+from processes import Process, Processes, descendants, token_flags, wait_until
 from safetensors.numpy import load_file
 
 SCRIPT = Path(__file__).resolve().parent.parent.parent / "deploy" / "slurm" / "loscar.sbatch"
@@ -147,7 +147,7 @@ def test_element_restarts_its_crashed_server(cluster: Cluster) -> None:
 
 
 def test_element_uses_an_existing_server(cluster: Cluster, processes: Processes) -> None:
-    server = processes.server("--start-delay", "0s", "--run-name", "tiny", "--token", "a long random text")
+    server = processes.server("--start-delay", "0s", "--run-name", "tiny", *token_flags("a long random text"))
     element = cluster.element(0, LOSCAR_SERVER=server.address)
     wait_until(logged_at_least(element, "joined run", 1), "the worker joins")
     assert not (cluster.shared / "server").exists()

@@ -16,14 +16,14 @@ from typing import Any
 
 import pytest
 from paths import HARNESS
-from processes import DEADLINE_S, Processes, Server, wait_until
+from processes import DEADLINE_S, Processes, Server, token_flags, wait_until
 
 playwright = pytest.importorskip("playwright.sync_api", reason="no browser driver: pip install '.[browser]'")
 axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip install '.[browser]'")
 
 TOKEN = "open-sesame"
-RUN = ["--local-steps", "3", "--density", "0.5", "--seed", "5", "--token", TOKEN, "--dashboard", "127.0.0.1:0"]
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s", "--token", TOKEN]
+RUN = ["--local-steps", "3", "--density", "0.5", "--seed", "5", *token_flags(TOKEN), "--dashboard", "127.0.0.1:0"]
+WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", *token_flags(TOKEN)]
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 BROWSER_FLAGS = [
     *("--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"),
@@ -159,7 +159,7 @@ def test_page_warns_about_lost_progress(processes: Processes, open_url: OpenUrl)
     warning = page.locator("#lost-progress")
     assert warning.is_hidden()
     workers[1].signal(signal.SIGSTOP)  # The final round cannot finish before the worker is killed.
-    assert processes.loscar("stop", "--server", server.address, "--token", TOKEN).wait() == 0
+    assert processes.loscar("stop", "--server", server.address, *token_flags(TOKEN)).wait() == 0
     workers[1].signal(signal.SIGKILL)
     playwright.expect(warning).to_contain_text("the final model lacks the last progress of worker w1")
     playwright.expect(warning).to_be_in_viewport()

@@ -134,7 +134,7 @@ def test_unwritable_logs_do_not_end_the_run(processes: Processes, tmp_path: Path
     assert load_file(out / "model.safetensors")
     assert json.loads((out / "summary.json").read_text())["rounds"] == 60
     assert f"{metrics} cannot be written: No space left on device; continuing without it" in run.err
-    message = f"--rounds-log {rounds} cannot be written: File too large; continuing without it"
+    message = f"{rounds} cannot be written: File too large; continuing without it"
     assert (out / "logs" / "w0.log").read_text().count(message) == 1
     assert 0 < len(rounds.read_text().splitlines()) < 60
     server = processes.server("--event-log", str(events))

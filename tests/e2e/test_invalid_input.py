@@ -17,7 +17,7 @@ import psutil
 import pytest
 from certificates import make_certificates
 from paths import HARNESS
-from processes import DEADLINE_S, Processes, Server, status_of
+from processes import DEADLINE_S, Processes, Server, status_of, token_flags
 
 import loscar
 from loscar.tasks import load_task
@@ -89,7 +89,6 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
         ("--density 3", "--density must be in (0, 1], got 3"),
         ("--density nan", "--density must be a finite number, got 'nan'"),
         ("--density much", "--density must be a number, got 'much'"),
-        ("--coordinates 0", "--coordinates must be at least 1, got '0'"),
         (
             "--wire-dtype float8",
             "--wire-dtype must be one of float32, bfloat16, float16, int8, int4, int2, int1, got 'float8'",
@@ -123,7 +122,7 @@ def test_invalid_run_option_is_rejected(run_failing: RunFailing, command: str, o
 
 
 BASE_ARGUMENTS = {
-    "run": ["--ray-address", "auto"],
+    "run": ["--task", "tiny_task:Tiny"],
     "simulate": ["--task", "tiny_task:Tiny"],
     "plan": ["--params", "1M", "--step-time", "1"],
     "compare": ["--task", "tiny_task:Tiny"],
@@ -183,10 +182,13 @@ def test_invalid_emulation_option_is_rejected(
         ("--listen here", "--listen 'here': expected HOST:PORT with a port up to 65535"),
         ("--listen 127.0.0.1:99999", "--listen '127.0.0.1:99999': expected HOST:PORT"),
         ("--listen ::1:50051", "put an IPv6 host in brackets: [::1]:50051"),
-        ("--listen 0.0.0.0:0 --token t", "0.0.0.0 can be reached from outside: give --tls-cert and --tls-key"),
+        (
+            "--listen 0.0.0.0:0 --token-file DIR/file",
+            "0.0.0.0 can be reached from outside: give --tls-cert and --tls-key",
+        ),
         ("--listen 0.0.0.0:0 --checkpoint-dir DIR/file", "DIR/file/join-urls.pem: File exists"),
         ("--advertise a:b", "--advertise 'a:b': expected HOST:PORT"),
-        ("--advertise a --token t", "--advertise is for join URLs, which other security options disable"),
+        ("--advertise a --token-file DIR/file", "--advertise is for join URLs, which other security options disable"),
         ("--resume", "--resume needs --checkpoint-dir"),
         ("--checkpoint-dir DIR/file", "checkpoints in DIR/file: File exists"),
         ("--checkpoint-dir DIR --checkpoint-every 0s", "--checkpoint-every must be greater than 0, got '0s'"),
@@ -196,7 +198,7 @@ def test_invalid_emulation_option_is_rejected(
         ("--divergence-factor 1", "divergence factor must be in (1, ∞), got 1.0"),
         ("--divergence-factor large", "divergence factor must be a number above 1 or 'off', got 'large'"),
         ("--run-name=", "--run-name is empty: give a value or omit the option"),
-        ("--token=é", "the token must be printable ASCII"),
+        ("--token-file DIR/accented", "the token must be printable ASCII"),
         ("--tls-cert DIR/file", "--tls-cert and --tls-key must be given together"),
         ("--tls-cert DIR/file --tls-key DIR/nothing", "--tls-key DIR/nothing: No such file"),
         ("--tls-cert DIR/file --tls-key DIR/file", "are not a matching, unencrypted PEM pair"),
@@ -204,6 +206,7 @@ def test_invalid_emulation_option_is_rejected(
 )
 def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Path, options: str, message: str) -> None:
     (tmp_path / "file").write_text("no certificate")
+    (tmp_path / "accented").write_text("é", encoding="utf-8")
     arguments = ["--listen", "127.0.0.1:0", *options.replace("DIR", str(tmp_path)).split()]
     assert message.replace("DIR", str(tmp_path)) in run_failing(3, "server", "--json", *arguments)
 
@@ -237,9 +240,7 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
         ),
         ("--name=", "--name is empty: give a value or omit the option"),
         ("--run-name=", "--run-name is empty: give a value or omit the option"),
-        ("--token=é", "the token must be printable ASCII"),
-        ("--result DIR/no/x", "--result DIR/no/x cannot be written: there is no directory DIR/no"),
-        ("--rounds-log DIR/no/x", "--rounds-log DIR/no/x cannot be written: there is no directory DIR/no"),
+        ("--token-file DIR/accented", "the token must be printable ASCII"),
         ("--save-model DIR", "--save-model DIR is a directory, but must be a file"),
         ("--checkpoint DIR/no/x", "--checkpoint DIR/no/x cannot be written: there is no directory DIR/no"),
         ("--checkpoint DIR/file", "--checkpoint DIR/file is damaged or not a worker's state"),
@@ -249,6 +250,7 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
 )
 def test_invalid_worker_option_is_rejected(run_failing: RunFailing, tmp_path: Path, options: str, message: str) -> None:
     (tmp_path / "file").write_text("no certificate, no state")
+    (tmp_path / "accented").write_text("é", encoding="utf-8")
     arguments = ["--server", UNUSED_ADDRESS, "--task", "tiny_task:Tiny", *options.replace("DIR", str(tmp_path)).split()]
     assert message.replace("DIR", str(tmp_path)) in run_failing(3, "worker", *arguments)
 
@@ -336,9 +338,6 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
     )
     tiny = ["simulate", "--json", "--task", "tiny_task:Tiny"]
     assert "churn must be in [0, 1], got 2" in run_failing(3, *tiny, "--churn", "2")
-    assert "300 coordinates per round were requested, but the model has only 259" in run_failing(
-        3, *tiny, "--coordinates", "300"
-    )
 
 
 @pytest.mark.parametrize(
@@ -349,7 +348,6 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
         ("matplotlib", "report RUN", "lab"),
         ("prometheus-client", "server --metrics 127.0.0.1:0", "metrics"),
         ("prometheus-client", "worker --task digits --metrics 127.0.0.1:0", "metrics"),
-        ("ray", "run --ray-address auto", "ray"),
         ("tensorboard", "run --report-to tensorboard", "tensorboard"),
         ("wandb", "status --watch --report-to wandb", "wandb"),
     ],
@@ -412,15 +410,10 @@ def test_mismatched_worker_is_rejected(
         assert dict(reply.rejection_counts) == counts
 
 
-def test_wrong_token_and_oversized_selection_are_rejected(run_failing: RunFailing, processes: Processes) -> None:
-    server = processes.server("--token", "right", "--coordinates", "260")
+def test_wrong_token_is_rejected(run_failing: RunFailing, processes: Processes) -> None:
+    server = processes.server(*token_flags("right"))
     assert "this run requires a token" in run_failing(11, *worker(server))
-    assert "wrong token" in run_failing(11, *worker(server, "--token", "left"))
-    # The server can only check the number of coordinates once a worker has supplied a model.
-    assert (
-        run_failing(3, *worker(server, "--token", "right"))
-        == "260 coordinates per round were requested, but the model has only 259"
-    )
+    assert "wrong token" in run_failing(11, *worker(server, *token_flags("left")))
     assert server.popen.poll() is None
 
 

@@ -64,10 +64,10 @@ def scraped_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScrapedRun
     try:
         server = processes.server(*RUN, *METRICS, "--event-log", str(directory / "events.jsonl"))
         address = metrics_of_server(server)
-        results = [directory / f"{i}.json" for i in (0, 1)]
+        results = [directory / "workers" / f"w{i}.json" for i in (0, 1)]
         flags = ["--task", "digits", "--server", server.address, "--step-time", f"{STEP_FLOOR_S * 1000:g}ms"]
         workers = [
-            processes.loscar("worker", *flags, "--name", f"w{i}", "--result", str(results[i]), *METRICS) for i in (0, 1)
+            processes.loscar("worker", *flags, "--name", f"w{i}", "--output", str(directory), *METRICS) for i in (0, 1)
         ]
         worker_addresses = [metrics_of_worker(worker) for worker in workers]
         for worker in worker_addresses:  # Workers serve metrics before the run starts.

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from audited_workers import AuditedWorkers, free_address, open_audited_workers
-from processes import Processes, Server, status_of, wait_until
+from processes import Processes, Server, status_of, token_flags, wait_until
 
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.event_log import read_events
@@ -163,7 +163,7 @@ def test_server_without_an_active_run_exits_on_the_first_signal(processes: Proce
 
 @pytest.mark.slow
 def test_ctrl_c_pauses_the_run_and_stop_ends_it(processes: Processes, crew: AuditedWorkers) -> None:
-    first = processes.server(*crew.server_flags, "--min-workers", "1", "--token", "t")
+    first = processes.server(*crew.server_flags, "--min-workers", "1", *token_flags("t"))
     crew.join({"w0": first.address}, token="t")
     crew.train_until(lambda: len(events(crew, "round")) > 2, "rounds advance")
     first.signal(signal.SIGINT)
@@ -171,12 +171,12 @@ def test_ctrl_c_pauses_the_run_and_stop_ends_it(processes: Processes, crew: Audi
     assert "Ctrl+C again ends the run" in first.err
     assert "ending the run" not in first.err
     second = processes.server(
-        *crew.server_flags, "--min-workers", "1", "--token", "t", "--linger", "0s", listen=first.address
+        *crew.server_flags, "--min-workers", "1", *token_flags("t"), "--linger", "0s", listen=first.address
     )
     crew.train_until(lambda: len(events(crew, "running")) == 2, "the run resumes")
     stop = processes.loscar("stop", "--server", second.address)
     assert stop.wait() == 11, "stopping requires the token"
-    stop = processes.loscar("stop", "--server", second.address, "--token", "t")
+    stop = processes.loscar("stop", "--server", second.address, *token_flags("t"))
     assert stop.wait() == 0, stop.err
     crew.train_until(lambda: crew.sessions["w0"].finished, "the run ends")
     crew.close()

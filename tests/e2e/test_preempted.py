@@ -33,12 +33,12 @@ class RestartableWorker:
 
     def __init__(self, processes: Processes, directory: Path, listen: str, *flags: str) -> None:
         self.state, self.model, self.result = (
-            directory / n for n in ("worker.state", "model.safetensors", "result.json")
+            directory / n for n in ("worker.state", "model.safetensors", "workers/w.json")
         )
         self._trace = directory / "trace"
         self._processes = processes
         self._flags = ["--task", "steady_task:Steady", "--name", "w", "--server", listen, "--step-time", "3ms"]
-        self._flags += ["--checkpoint", str(self.state), "--save-model", str(self.model), "--result", str(self.result)]
+        self._flags += ["--checkpoint", str(self.state), "--save-model", str(self.model), "--output", str(directory)]
         self._flags += flags
 
     def start(self, *flags: str) -> Process:

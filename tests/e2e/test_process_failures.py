@@ -133,15 +133,12 @@ def wait_for_children(run: Process, count: int) -> list[psutil.Process]:
 def test_run_exits_with_the_code_of_its_failed_worker(processes: Processes, tmp_path: Path) -> None:
     missing = ["--task", "a9a", "--data-dir", str(tmp_path)]
     runs = [start_run(processes, tmp_path / "a", "--workers", "1", *missing)]
-    runs.append(start_run(processes, tmp_path / "b", "--workers", "1", "--coordinates", "300"))
+    runs.append(start_run(processes, tmp_path / "b", "--workers", "1", "--device", "abacus"))
     children = [child for run in runs for child in wait_for_children(run, 2)]
     assert [run.wait() for run in runs] == [9, 3]
     causes = [run.err.splitlines()[-2] for run in runs]
     assert causes[0].startswith(f"loscar: w0 exited with status 9: {tmp_path}/a9a is missing; put it there from ")
-    assert (
-        causes[1]
-        == "loscar: w0 exited with status 3: 300 coordinates per round were requested, but the model has only 259"
-    )
+    assert causes[1].startswith("loscar: w0 exited with status 3: --device abacus: ")
     for run in runs:
         assert run.out == ""
         assert "Traceback" not in run.err
@@ -221,7 +218,7 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
     server = processes.server(
         *run, "--recovery-timeout", "0s"
     )  # The end of the run does not wait for the killed worker.
-    result = tmp_path / "result.json"
+    result = tmp_path / "workers" / "stay.json"
     state = tmp_path / "soon gone" / "state"
     state.parent.mkdir()
     signaled = [
@@ -230,7 +227,7 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
     ]
     killed = worker(processes, server.address, "--name", "kill")
     diverging = worker(processes, server.address, "--name", "nan", task="tiny_task:Diverging")
-    staying = worker(processes, server.address, "--name", "stay", "--result", str(result))
+    staying = worker(processes, server.address, "--name", "stay", "--output", str(tmp_path))
     assert diverging.wait() == 13
     assert departure(server, "nan").reason == "failed"
     assert "not finite" in departure(server, "nan").detail
@@ -346,7 +343,7 @@ def test_killed_server_recovers_the_run_from_its_workers(processes: Processes, t
             processes,
             first.address,
             *("--name", f"w{i}", "--slot", str(i), "--save-model", str(tmp_path / f"{i}.safetensors")),
-            *("--result", str(tmp_path / f"{i}.json"), "--rounds-log", str(tmp_path / f"{i}.jsonl")),
+            *("--output", str(tmp_path)),
         )
         for i in (0, 1)
     ]
@@ -369,12 +366,12 @@ def test_killed_server_recovers_the_run_from_its_workers(processes: Processes, t
     for name, values in models[0].items():
         assert np.array_equal(values, models[1][name]), name
     for i, process in enumerate(workers):
-        result = json.loads((tmp_path / f"{i}.json").read_text())
+        result = json.loads((tmp_path / "workers" / f"w{i}.json").read_text())
         assert result["finished"]
         assert result["reconnects"] >= 1
         total = result["contributions"]
         assert total["sent"] == total["included"] + total["deferred"] + total["outstanding"]
-        closed = [json.loads(line) for line in (tmp_path / f"{i}.jsonl").read_text().splitlines()]
+        closed = [json.loads(line) for line in (tmp_path / "workers" / f"w{i}.rounds.jsonl").read_text().splitlines()]
         assert closed[-1]["round"] == 81
         assert closed[-1]["kind"] == "final"
         assert process.err.count("training continues while reconnecting") == 1

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 from audited_workers import AuditedWorkers, free_address
-from processes import Processes, Server
+from processes import Processes, Server, token_flags
 from real_proxies import HIDDEN_HOST, NGINX_DIRECTIVES, RealProxies, RealProxy
 from torch import nn
 
@@ -107,7 +107,7 @@ def test_run_through_tls_proxy_survives_server_restart(
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(proxies.ca))
     proxy = TLS_PROXIES[name](proxies, run.upstream)
-    run.start_server("--token", "secret")
+    run.start_server(*token_flags("secret"))
     run.join(proxy.address, token="secret", tls_ca="system")
     run.stop_server()
     run.start_server()
@@ -127,7 +127,7 @@ def test_run_with_join_url_through_tcp_proxy_survives_server_restart(
 
 @pytest.mark.parametrize("name", ["nginx", "haproxy"])
 def test_reload_of_proxy_costs_no_reconnect(name: str, run: ProxiedRun, proxies: RealProxies) -> None:
-    run.start_server("--token", "secret")
+    run.start_server(*token_flags("secret"))
     proxy = TLS_PROXIES[name](proxies, run.upstream)
     run.join(proxy.address, token="secret", tls_ca=proxies.ca)
     proxy.reload()
@@ -138,7 +138,7 @@ def test_404_during_server_restart_is_retried(
     run: ProxiedRun, proxies: RealProxies, caplog: pytest.LogCaptureFixture
 ) -> None:
     proxy = proxies.nginx_grpc(run.upstream)
-    run.start_server("--token", "secret")
+    run.start_server(*token_flags("secret"))
     run.join(proxy.address, token="secret", tls_ca=proxies.ca)
     proxies.set_nginx_route(enabled=False)
     run.stop_server()
@@ -181,8 +181,8 @@ def test_run_with_join_url_through_tinyproxy_with_login(
 def test_commands_work_through_nginx_with_system_cas(
     processes: Processes, proxies: RealProxies, tmp_path: Path
 ) -> None:
-    server = processes.server("--token", "secret", "--min-workers", "1", "--rounds", "5")
-    flags = ["--server", proxies.nginx_grpc(server.address).address, "--token", "secret", "--tls-ca", "system"]
+    server = processes.server(*token_flags("secret"), "--min-workers", "1", "--rounds", "5")
+    flags = ["--server", proxies.nginx_grpc(server.address).address, *token_flags("secret"), "--tls-ca", "system"]
     fetch = ["fetch", "--output", str(tmp_path / "model.safetensors")]
     for command, *arguments in (["doctor"], ["worker", "--task", "digits"], ["status"], fetch):
         process = processes.loscar(command, *flags, *arguments, cwd=tmp_path, SSL_CERT_FILE=str(proxies.ca))
@@ -251,7 +251,7 @@ def test_run_through_proxy_that_cuts_every_stream_loses_no_step(
 ) -> None:
     """The model and the final round have 12 MB, and each ordinary round has 3 MB. Every step adds 1 to all weights."""
     start_proxy, setting = LIMITED_PROXIES[name]
-    flags = ["--token", "secret", "--min-workers", "2", "--duration", "15s", "--aggregation", "mean"]
+    flags = [*token_flags("secret"), "--min-workers", "2", "--duration", "15s", "--aggregation", "mean"]
     server = processes.server(*flags, "--density", "0.25", "--wire-dtype", "float32")
     proxy = start_proxy(proxies, server.address)
     script = tmp_path / "worker.py"

@@ -265,8 +265,6 @@ def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported
             server.address,
             "--checkpoint",
             str(state),
-            "--drain-timeout",
-            "0",
             *flags,
         )
         worker.wait_for_output("joined run")

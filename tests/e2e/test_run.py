@@ -21,7 +21,7 @@ import numpy as np
 import pseudo_terminal
 import pytest
 from paths import HARNESS
-from processes import DEADLINE_S, Process, Processes, alive, descendants, kill_tree, wait_until
+from processes import DEADLINE_S, Process, Processes, alive, descendants, kill_tree, token_flags, wait_until
 from safetensors.numpy import load_file
 
 import loscar
@@ -198,9 +198,9 @@ def test_standalone_server_and_workers_write_a_run_directory(processes: Processe
     """With `--output`, they write the directory as `loscar run` does, and a second server rejects it."""
     directory = str(tmp_path / "run")
     server = processes.server(
-        "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--output", directory, "--token", "s3cret"
+        "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--output", directory, *token_flags("s3cret")
     )
-    task = ["--task", "tiny_task:Normalised", "--output", directory, "--token", "s3cret"]
+    task = ["--task", "tiny_task:Normalised", "--output", directory, *token_flags("s3cret")]
     task += ["--server", server.address]
     workers = [processes.loscar("worker", "--name", name, *task, cwd=HARNESS) for name in ("w0", "w1")]
     for process in (*workers, server):
@@ -242,11 +242,11 @@ def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
 
 
 def test_status_of_a_live_server(processes: Processes) -> None:
-    server = processes.server("--min-workers", "1", "--density", "0.5", "--token", "secret", "--rounds", "5")
+    server = processes.server("--min-workers", "1", "--density", "0.5", *token_flags("secret"), "--rounds", "5")
     task = load_task("tiny_task:Tiny")
     with loscar.join(server.address, task.make_model(0), name="me", token="secret"):
         as_json = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN="secret")
-        plain = processes.loscar("status", "--server", server.address, "--token", "secret")
+        plain = processes.loscar("status", "--server", server.address, *token_flags("secret"))
         assert as_json.wait() == plain.wait() == 0
     status = json.loads(as_json.out)
     assert status["run_id"] == server.run_id

@@ -18,7 +18,7 @@ import pytest
 import torch
 from certificates import make_certificates
 from doc_pages import ROOT, shown_commands
-from processes import DEADLINE_S, Processes, Server, wait_until
+from processes import DEADLINE_S, Processes, Server, token_flags, wait_until
 
 import loscar
 from loscar.session import Session
@@ -119,7 +119,7 @@ def status_code(channel: grpc.Channel, method: str, metadata: list[tuple[str, st
 
 
 def test_every_rpc_requires_the_token(processes: Processes) -> None:
-    server = processes.server(*FLAGS, "--token", "the right one")
+    server = processes.server(*FLAGS, *token_flags("the right one"))
     wrong = [
         [],
         [("authorization", "Bearer the wrong one")],
@@ -168,7 +168,7 @@ def test_token_stays_out_of_command_lines_and_logs(
     server = processes.server(*FLAGS, "--token-file", str(file), "--log-level", "debug")
     status = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN=secret)
     assert secret not in " ".join(psutil.Process(server.pid).cmdline())
-    stranger = processes.loscar("status", "--server", server.address, "--token", "wrong")
+    stranger = processes.loscar("status", "--server", server.address, *token_flags("wrong"))
     member = Member(server.address, token=secret)
     member.train_until(lambda: member.round > 2, "the worker trains")
     member.session.close()
@@ -182,11 +182,9 @@ def test_token_stays_out_of_command_lines_and_logs(
         assert main(["status", "--server", server.address, *flags]) == 3
         return capsys.readouterr().err
 
-    assert "--token and --token-file: give one of them" in error_output("--token", "x", "--token-file", str(file))
     assert "--token-file nowhere: No such file" in error_output("--token-file", "nowhere")
-    assert "the token is empty" in error_output("--token", "")
     file.write_text("\n")
-    assert "the token is empty" in error_output("--token-file", str(file))
+    assert f"--token-file {file} is empty" in error_output("--token-file", str(file))
     file.write_bytes(b"\xff\xff")
     assert "not text" in error_output("--token-file", str(file))
 
@@ -243,7 +241,7 @@ def test_worker_reconnects_under_tls(processes: Processes, pki: Path) -> None:
     tls = [*as_server(pki / "good"), "--run-name", "mine"]
 
     def start(token: str) -> Server:
-        return processes.server(*FLAGS, *tls, "--token", token, listen=listen)
+        return processes.server(*FLAGS, *tls, *token_flags(token), listen=listen)
 
     server = start("secret")
     ca = pki / "good" / "ca.pem"
@@ -312,9 +310,9 @@ def test_public_address_requires_tls_and_a_token(
 
     pair = {"certificate": pki / "good" / "server.pem", "key": pki / "good" / "server-key.pem"}
     for security, missing in (
-        ({}, "--tls-cert and --tls-key and --token"),
+        ({}, "--tls-cert and --tls-key and --token-file"),
         ({"token": "t"}, "--tls-cert and --tls-key"),
-        (pair, "--token"),
+        (pair, "--token-file"),
     ):
         with pytest.raises(ConfigError, match=f"can be reached from outside: give {missing}, or --insecure to"):
             start(**security)
@@ -341,9 +339,9 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     for security in ({}, {"token": "t", "insecure": True}, {"token": "t", "tls_ca": pki / "good" / "ca.pem"}):
         with pytest.raises(ConnectError):
             join(**security)
-    assert main(["status", "--server", free_address(), "--token", "t"]) == ConfigError.exit_code
+    assert main(["status", "--server", free_address(), *token_flags("t")]) == ConfigError.exit_code
     assert "or --insecure to allow this" in capsys.readouterr().err
-    assert main(["status", "--server", free_address(), "--token", "t", "--insecure"]) == ConnectError.exit_code
+    assert main(["status", "--server", free_address(), *token_flags("t"), "--insecure"]) == ConnectError.exit_code
 
 
 @pytest.mark.slow

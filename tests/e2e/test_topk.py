@@ -66,7 +66,7 @@ def test_run_survives_worker_and_server_crashes(processes: Processes, tmp_path: 
     def start(name: str) -> Process:
         nonlocal started
         started += 1
-        files = ["--save-model", str(tmp_path / f"{name}.safetensors"), "--result", str(tmp_path / f"{name}.json")]
+        files = ["--save-model", str(tmp_path / f"{name}.safetensors"), "--output", str(tmp_path)]
         command = ["worker", "--server", address, "--task", "digits", "--name", name, "--step-time", "4ms", *files]
         return processes.loscar(*command)
 
@@ -98,7 +98,7 @@ def test_run_survives_worker_and_server_crashes(processes: Processes, tmp_path: 
     for model in models[1:]:
         assert all(model[key].tobytes() == value.tobytes() for key, value in models[0].items())
     for name in workers:
-        counts = json.loads((tmp_path / f"{name}.json").read_text())["contributions"]
+        counts = json.loads((tmp_path / "workers" / f"{name}.json").read_text())["contributions"]
         assert counts["sent"] == counts["included"] + counts["deferred"]
         assert counts["included"] >= 4
     assert "Traceback" not in first.err + second.err + "".join(w.err for w in workers.values())
@@ -241,7 +241,7 @@ CORRUPTIONS: dict[str, tuple[Callable[[Contribution], Contribution], grpc.Status
 
 
 def test_invalid_contributions_are_rejected_and_have_no_effect(processes: Processes) -> None:
-    server = processes.server(*TOPK, "--coordinates", str(K))
+    server = processes.server(*TOPK, "--density", str(K / D))
     down = np.zeros(D, np.float32)
     down[::10] = -1.0
     with grpc.insecure_channel(server.address) as channel, RawStream(channel, deadline_s=140.0) as good:

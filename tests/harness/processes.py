@@ -8,8 +8,10 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -36,6 +38,19 @@ def wait_until(condition: Callable[[], Any], what: str, deadline_s: float = DEAD
         if time.monotonic() > end:
             raise AssertionError(f"not within {deadline_s:g} s: {what}")
         time.sleep(0.02)
+
+
+@cache
+def _token_directory() -> tempfile.TemporaryDirectory[str]:
+    return tempfile.TemporaryDirectory(prefix="loscar-tokens-")
+
+
+def token_flags(token: str) -> tuple[str, str]:
+    """Return the options that give a command this token, in a file that exists until the test process exits."""
+    path = Path(_token_directory().name) / token.encode().hex()
+    if not path.exists():  # A running command may be reading the file.
+        path.write_text(token, encoding="utf-8")
+    return "--token-file", str(path)
 
 
 def descendants(pid: int) -> list[psutil.Process]:

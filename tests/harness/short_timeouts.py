@@ -3,27 +3,18 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass
+
+from limit_overrides import override_defaults
 
 from loscar_cli.main import main
 from loscar_proto.rpc import channel
-from loscar_server import config
 
 # Well-behaved test clients must meet the hello timeout too, even if the test process pauses to collect garbage.
 HELLO_S, STALL_S, FETCHES = 2.0, 1.0, 2
 MILLISECONDS = {"grpc.server_handshake_timeout_ms": 1000, "grpc.max_connection_idle_ms": 1000}
 
 
-@dataclass(frozen=True, slots=True)
-class ShortStreamLimits(config.StreamLimits):
-    """Stream limits that are low enough for a test to reach."""
-
-    max_fetches: int = FETCHES
-    hello_timeout_s: float = HELLO_S
-    stall_timeout_s: float = STALL_S
-
-
 if __name__ == "__main__":
-    config.StreamLimits = ShortStreamLimits  # type: ignore[misc]
+    override_defaults(max_fetches=FETCHES, hello_timeout_s=HELLO_S, stall_timeout_s=STALL_S)
     channel.SERVER_OPTIONS[:] = [(name, MILLISECONDS.get(name, value)) for name, value in channel.SERVER_OPTIONS]
     sys.exit(main())

@@ -215,7 +215,7 @@ def test_buffers_are_averaged_unquantized_and_overwritten() -> None:
 
 @pytest.mark.parametrize("selection", list(SelectionKind))
 def test_odd_number_of_int4_values_is_transferred_completely(selection: SelectionKind) -> None:
-    settings = {"rounds": 4, "local_steps": 2, "coordinates": 513, "wire_dtype": WireDtype.INT4}
+    settings = {"rounds": 4, "local_steps": 2, "density": 512.5 / 2001, "wire_dtype": WireDtype.INT4}
     run = Cluster(3, RunConfig(selection=selection, **settings), num_parameters=2001, buffer_size=3)
     run.connect_all()
     run.run()

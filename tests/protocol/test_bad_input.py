@@ -28,7 +28,6 @@ from loscar_core.errors import (
 from loscar_core.protocol.messages import Commit, LeaveReason, Ready, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.term_history import Position
-from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.phases.base import ServerPhase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
@@ -64,15 +63,11 @@ def test_rejected_hello_changes_nothing(case: str) -> None:
 
 
 def test_model_outside_the_size_limits_is_rejected() -> None:
-    server = ScriptedServer(
-        limits={"max_parameters": 100}, config={"selection": SelectionKind.SWEEP, "coordinates": 10}
-    )
+    server = ScriptedServer(limits={"max_parameters": 100})
     server.hello(1, layout=layout(101))
     assert isinstance(server.error(1), RejectedError)
     server.hello(2, layout=layout(90, 11))
     assert isinstance(server.error(2), RejectedError)
-    server.hello(3, layout=layout(9))
-    assert isinstance(server.error(3), ConfigError)
     server.hello(4, layout=layout(90, 10))
     assert 4 not in server.closed
 

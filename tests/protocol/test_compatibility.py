@@ -23,7 +23,7 @@ from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "99638523",
+    "messages": "71682f87",
     "values": "6d5a3512",
     "indices": "d8863ca5",
     "selections": "734574ae",
@@ -59,7 +59,7 @@ class RecordingCluster(Cluster):
         config = RunConfig(
             rounds=6,
             seed=5,
-            coordinates=10,
+            density=0.25,
             selection=selection,
             wire_dtype=WireDtype.INT8,
             aggregation=Aggregation.MEAN,  # CPUs differ in the last bit of a norm.

@@ -21,8 +21,9 @@ import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from limit_overrides import with_limits
 from mutations import mutate_field
-from processes import DEADLINE_S, Processes, Server
+from processes import DEADLINE_S, Processes, Server, token_flags
 from raw_client import ManualWorker, RawStream, RoundOutcome, make_engine
 
 from loscar_core.errors import LoscarError, all_errors
@@ -55,18 +56,15 @@ DIMENSION = 32
 TOKEN = [("authorization", "Bearer secret")]
 ERROR_NAMES = {cls.__name__ for cls in all_errors()}
 FLAGS = [
-    "--token",
-    "secret",
+    *token_flags("secret"),
     "--min-workers",
     "1",
     "--density",
     "0.25",
     "--recovery-timeout",
     "0s",
-    "--max-params",
-    "1000",
 ]
-FLAGS += ["--joins-per-second", "100000", "--log-level", "warning", "--wire-dtype", "float32"]
+FLAGS += ["--log-level", "warning", "--wire-dtype", "float32"]
 NUM_CLIENTS = 120
 MAX_MEMORY_GROWTH_BYTES = 4 << 20
 """Maximum growth of the server's memory during the fuzzing, which is less than 50 kB per client."""
@@ -116,7 +114,7 @@ class Target:
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     processes = Processes(Path(tmp_path_factory.mktemp("fuzz")))
     try:
-        server = processes.server(*FLAGS)
+        server = processes.server(*FLAGS, program=with_limits(max_parameters=1000, joins_per_second=100_000))
         options = [("grpc.max_send_message_length", -1)]
         with (
             grpc.insecure_channel(server.address, options) as channel,
@@ -379,7 +377,7 @@ def test_status_command_lists_rejected_clients(target: Target, processes: Proces
         stream.send(b"\xff")
         stream.half_close()
         target.check_status(*stream.status())
-    command = processes.loscar("status", "--server", target.server.address, "--token", "secret", "--json")
+    command = processes.loscar("status", "--server", target.server.address, *token_flags("secret"), "--json")
     assert command.wait() == 0
     status = json.loads(command.out)
     [entry] = [r for r in status["rejections"] if r["name"] == "clumsy"]
@@ -387,7 +385,7 @@ def test_status_command_lists_rejected_clients(target: Target, processes: Proces
     assert entry["detail"].startswith("not a protocol message")
     assert 0 <= entry["ago_s"] < DEADLINE_S
     assert sum(r["count"] for r in status["rejections"]) == sum(status["rejection_counts"].values())
-    command = processes.loscar("status", "--server", target.server.address, "--token", "secret")
+    command = processes.loscar("status", "--server", target.server.address, *token_flags("secret"))
     assert command.wait() == 0
     [line] = [line for line in command.out.splitlines() if line.startswith("rejected clumsy 127.0.0.1 1 ×, last ")]
     assert "MalformedMessageError: not a protocol message" in line

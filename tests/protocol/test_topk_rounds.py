@@ -11,7 +11,6 @@ import pytest
 from cluster import Cluster, SimWorker
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from recovery_scenarios import replica_report, server_after_rounds
 from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
@@ -22,7 +21,6 @@ from loscar_core.errors import (
     LoscarError,
     MalformedMessageError,
     NonFiniteError,
-    RejectedError,
     SelectionMismatchError,
 )
 from loscar_core.methods import METHODS, apply_method_config, parse_method
@@ -30,15 +28,12 @@ from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import state_checksum
-from loscar_core.protocol.inclusion_table import InclusionEntry, decode_bitmap
+from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
     Commit,
     Contribution,
-    SnapshotHeader,
-    SnapshotKind,
-    SnapshotRequest,
 )
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, missed_coordinates, plan_round
 from loscar_core.protocol.topk_chunks import SparseBucket
@@ -51,7 +46,7 @@ from loscar_core.worker.effects import AggregateUpdate
 from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 
 D, K = 40, 7
-TOPK: dict[str, Any] = {"selection": SelectionKind.TOPK, "coordinates": K}
+TOPK: dict[str, Any] = {"selection": SelectionKind.TOPK, "density": K / D}
 SIZES = TransferSizes(top_k_bucket_size=16)
 
 
@@ -116,7 +111,7 @@ def test_digest_depends_on_the_indices() -> None:
     """Equal values at different coordinates give different digests, even if all model values are equal."""
     digests = []
     for at in (3, 4):
-        server = ScriptedServer(num_parameters=D, sizes=SIZES, config=TOPK | {"coordinates": 1})
+        server = ScriptedServer(num_parameters=D, sizes=SIZES, config=TOPK | {"density": 1 / D})
         server.vector[:] = 1.0
         server.start(1)
         delta = np.zeros(D, np.float32)
@@ -584,28 +579,3 @@ def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> Non
         unsent[record.indexer] -= record.sent
     assert record.sent_all_progress
     assert np.abs(unsent).max() < 1e-4
-
-
-def test_recovery_with_an_unusable_config_rejects_the_worker_as_retriable() -> None:
-    """The offered configuration does not fit the model: the worker is rejected, but may try again."""
-    config = RunConfig(**TOPK | {"coordinates": 10**6})
-    report = replica_report(server_after_rounds(5, 1, 2, 3, value=1.0)) | {"config": config}
-    server = ScriptedServer()
-    server.hello(1, "w1", **report)
-    server.tick(server.now + server.machine.limits.recovery_timeout_s)
-    assert server.last(1, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
-    header = SnapshotHeader(
-        position=report["position"],
-        digest=report["digest"],
-        term_history=report["term_history"],
-        inclusion={b"w1".ljust(16, b"."): InclusionEntry(report["position"].round, 1)},
-        recent_rounds=report["recent_rounds"],
-        members=report["members"],
-        config=config,
-        elapsed_s=1.0,
-    )
-    server.send(1, header)
-    error = server.error(1)
-    assert isinstance(error, RejectedError)
-    assert error.retriable
-    assert "cannot hold the run" in str(error)

@@ -1,4 +1,4 @@
-"""`loscar run`: runs a server and its workers on this machine or on a Ray cluster."""
+"""`loscar run`: runs a server and its workers on this machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from loscar_cli.commands import download_task_data
 from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
-from loscar_cli.ray_options import RayOptions, read_ray_options
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
@@ -27,7 +26,6 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_task_options(parser, per_worker=True)
     options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
     options.add_timeout_options(parser)
-    options.add_dataclass_options(parser.add_argument_group("Ray cluster"), RayOptions)
 
 
 def run(args: Namespace) -> int:
@@ -37,19 +35,12 @@ def run(args: Namespace) -> int:
         from loscar_proto.system import event_loops  # noqa: F401 - Import it while Ctrl+C needs no cleanup.
 
         require_torch()
-        on_ray = read_ray_options(args)
         plan = read_run_plan(args)
         check_trackers(args.report_to or ())
-        if on_ray is None:  # With Ray, the task's module may be in --working-dir.
-            check_task(plan)
-    if on_ray is None:
-        if args.download:
-            download_task_data(args)
-        summary = execute_run(plan)
-    else:
-        from loscar_cli.launch.ray_cluster import execute_on_ray
-
-        summary = execute_on_ray(plan, on_ray)
+        check_task(plan)
+    if args.download:
+        download_task_data(args)
+    summary = execute_run(plan)
     if args.json:
         print_json(summary)
     return 0
@@ -71,7 +62,7 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
     machines = read_machines(args)
     config = options.read_run_config(args)
     shared = options.read_dataclass_options(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
-    shared |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1, "drain_timeout_s": 0.0}
+    shared |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1}
     workers = tuple(
         WorkerOptions(
             **shared,

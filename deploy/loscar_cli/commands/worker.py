@@ -39,7 +39,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--split-data", action="store_true", help=text)
     text = "terminate COMMAND when the run finishes; for loops that never end by themselves"
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
-    text = "write --result and --rounds-log into this run directory for `loscar report`"
+    text = "write the final metrics and a log of the rounds into this run directory"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_monitoring_options(parser)
     options.add_task_options(parser)
@@ -90,8 +90,10 @@ def run(args: Namespace) -> int:
         run_dir = RunDirectory(args.output, resume=True)
         if not run_dir.config.exists():  # A server on the same machine may have written it.
             run_dir.write_options(args)
-        values["result"] = values["result"] or run_dir.worker_result(values["name"])
-        values["rounds_log"] = values["rounds_log"] or run_dir.worker_rounds(values["name"])
+        values["result"] = run_dir.worker_result(values["name"])
+        values["rounds_log"] = run_dir.worker_rounds(values["name"])
+    if args.exit_with_parent:  # The parent stops the server at the same time, so nothing could be sent.
+        values["drain_timeout_s"] = 0.0
     run_id = run_id_from_name(args.run_name) if options.reject_empty("--run-name", args.run_name) else b""
     worker = WorkerOptions(
         **values, tls_ca=args.tls_ca, insecure=args.insecure, token=options.read_token(args), run_id=run_id

@@ -1,1 +1,1 @@
-"""Starts the processes of `loscar run`, locally or on a Ray cluster."""
+"""Starts the processes of `loscar run`."""

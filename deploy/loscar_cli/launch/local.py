@@ -177,8 +177,8 @@ class LocalRun:
         self._run_dir = run_dir
         self._progress = progress
         self.recorder = RunRecorder(run_dir, progress, trackers or ExperimentTrackerGroup({}), plan.target_loss)
-        self.shutdown = ShutdownRequest(self._announce_shutdown, self._kill_children)
         self._children = ChildProcesses()
+        self.shutdown = ShutdownRequest(self._announce_shutdown, self._children.kill_all)
         self._server: ChildProcess | None = None
         self._workers: list[ChildProcess] = []
         self._evaluator: ChildProcess | None = None
@@ -198,7 +198,7 @@ class LocalRun:
         try:
             address = await self._start_server()
             targets = await self._start_links(address)
-            client = self._make_client(address)
+            client = AdminClient(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None))
             try:
                 await self._start_workers(targets)
                 await self._start_evaluator(address)
@@ -233,15 +233,9 @@ class LocalRun:
         action = "writing the run directory" if finished else "stopping the run after this round"
         self._progress.print(f"{action}; interrupt again to stop immediately")
 
-    def _kill_children(self) -> None:
-        self._children.kill_all()
-
     def num_final_rounds(self, summary: dict[str, Any]) -> int:
         """Return the number of final rounds, which the progress table counts but `summary["rounds"]` does not."""
         return 0 if self._last_status is None else max(0, self._last_status.round - int(summary["rounds"]))
-
-    def _make_client(self, address: str) -> AdminClient:
-        return AdminClient(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None))
 
     # --- Startup ---
 
@@ -275,13 +269,8 @@ class LocalRun:
     async def _start_workers(self, targets: list[str]) -> None:
         run_dir = self._run_dir
         for name, options, target in zip(self._plan.worker_names, self._plan.workers, targets, strict=True):
-            worker_options = replace(
-                options,
-                servers=target,
-                result=run_dir.worker_result(name),
-                rounds_log=run_dir.worker_rounds(name),
-            )
-            settings = {**to_settings(worker_options), "task": options.task}
+            worker_options = replace(options, servers=target)
+            settings = {**to_settings(worker_options), "task": options.task, "output": str(run_dir.path)}
             self._workers.append(await self._children.start("loscar_cli worker", settings, run_dir.log(name)))
 
     async def _start_evaluator(self, address: str) -> None:
@@ -411,18 +400,12 @@ def _child_error(text: str, status: int | None) -> LoscarError:
     return error_types.get(status or 0, WorkerFailedError)(text)
 
 
-def execute_run(
-    plan: LocalRunConfig,
-    *,
-    quiet: bool = False,
-    make_run: Callable[[LocalRunConfig, RunDirectory, ProgressDisplay, ExperimentTrackerGroup], LocalRun] = LocalRun,
-) -> dict[str, Any]:
+def execute_run(plan: LocalRunConfig, *, quiet: bool = False) -> dict[str, Any]:
     """Run training, evaluate the final model, write summary.json, and return the summary.
 
     Args:
         plan: Validated options of the run.
         quiet: If true, print neither progress nor the result.
-        make_run: Creates the object that manages the processes, locally or on a cluster.
 
     Raises:
         LoscarError: If the run fails. The run directory contains the logs.
@@ -435,7 +418,7 @@ def execute_run(
     progress = ProgressDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout), quiet=quiet)
     trackers = open_trackers(args.report_to or (), run_dir.path, run_dir.path.resolve().name)
     trackers.settings(run_dir.options())
-    run = make_run(plan, run_dir, progress, trackers)
+    run = LocalRun(plan, run_dir, progress, trackers)
 
     async def run_with_progress() -> dict[str, Any]:
         with progress:

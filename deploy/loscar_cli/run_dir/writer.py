@@ -13,7 +13,6 @@ from typing import Any
 import tomli_w
 
 from loscar_cli.options import DefaultOptionValue
-from loscar_cli.ray_options import RayOptions
 from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.strict_json import dumps
 from loscar_core.backports import tomllib
@@ -27,7 +26,7 @@ from loscar_proto.system.log_rotation import append_to_series
 from loscar_proto.system.plugins import load_method
 
 RUNS_DIR = Path("runs")
-# "token" and "server" (which may be a join URL) contain secrets.
+# "server" may be a join URL, which contains a secret.
 OPTIONS_EXCLUDED_FROM_CONFIG = {
     "handler",
     "exit_with_parent",
@@ -35,7 +34,6 @@ OPTIONS_EXCLUDED_FROM_CONFIG = {
     "json",
     "config",
     "output",
-    "token",
     "server",
 }
 
@@ -102,18 +100,14 @@ class RunDirectory:
     def write_options(self, args: Namespace) -> None:
         """Write the parsed command line to config.toml, in a form that `--config` can read.
 
-        Options without a value are omitted, because TOML has no null. So are defaults that do not apply: the run
-        defaults if another method supplies its own, and the Ray defaults in a local run.
+        Options without a value are omitted, because TOML has no null. So are the run defaults if another method
+        supplies its own.
         """
         values = vars(args)
-        unused_classes: list[type] = []
-        if values.get("method", "loscar") != "loscar":
-            unused_classes.append(RunConfig)
-        if values.get("ray_address") is None:
-            unused_classes.append(RayOptions)
         omitted = set(OPTIONS_EXCLUDED_FROM_CONFIG)
-        for cls in unused_classes:
-            omitted |= {name for name, _, _ in iter_options(cls) if isinstance(values.get(name), DefaultOptionValue)}
+        if values.get("method", "loscar") != "loscar":
+            names = (name for name, _, _ in iter_options(RunConfig))
+            omitted |= {name for name in names if isinstance(values.get(name), DefaultOptionValue)}
         settings = {
             name: str(value) if isinstance(value, Path) else value
             for name, value in values.items()

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _COMPARE_ONLY_OPTIONS = ("densities", "links", "variants", "repeat", "simulate", "blocking_steps", "past_target")
 """Options of `compare` that single runs do not have."""
 
-_VARIED_OPTIONS = ("density", "coordinates", "merge")
+_VARIED_OPTIONS = ("density", "merge")
 """Options of a single run that the comparison sets itself."""
 
 

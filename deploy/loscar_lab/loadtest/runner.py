@@ -235,8 +235,6 @@ class LoadTest:
             "selection": options.selection.value,
             "wire_dtype": "float32",
             "linger": "1s",
-            "streams_per_host": 2 * MAX_WORKERS,
-            "joins_per_second": 10_000,
         }
         child, announcement = await _start_child(children, "loscar_cli server", settings, directory / "server.log")
         with contextlib.suppress(ImportError):

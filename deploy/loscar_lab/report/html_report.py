@@ -68,7 +68,7 @@ _PLOT_CAPTIONS = {
 }
 
 _OPTIONS = (
-    *("task", "method", "merge", "density", "coordinates", "selection", "wire_dtype", "local_steps", "sync_interval"),
+    *("task", "method", "merge", "density", "selection", "wire_dtype", "local_steps", "sync_interval"),
     *("overlap_steps", "workers", "link", "slowdown", "step_time", "device", "batch_size", "lr", "partition", "seed"),
     *("target_loss", "rounds", "duration", "max_steps", "final_round"),
 )
@@ -255,8 +255,6 @@ def _effective_options(run: RecordedRun) -> dict[str, Any]:
     resolved = {name: "–" if summary[name] is None else summary[name] for name in _RESOLVED_OPTIONS if name in summary}
     if method_options := ",".join(f"{name}={value}" for name, value in summary.get("method_options", {}).items()):
         resolved["method"] += f":{method_options}"
-    if "coordinates" in run.config:
-        resolved["density"] = "–"
     return {**run.config, **resolved}
 
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
-from loscar_core.errors import ConfigError, LoscarError, MalformedMessageError, RejectedError, RoundMismatchError
+from loscar_core.errors import LoscarError, MalformedMessageError, RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
@@ -337,10 +337,6 @@ class Recovery(PhaseHandler):
         term_starts = header.term_history.term_starts
         if not term_starts or term_starts[-1][0] != header.position.term or term_starts[-1][1] > header.position.round:
             raise RejectedError(f"the snapshot at {header.position} has an inconsistent term history: {term_starts}")
-        try:
-            header.config.requested_num_coordinates(layout.num_parameters)
-        except ConfigError as error:
-            raise RejectedError(f"this server cannot hold the run: {error}") from None
         return replace(
             header,
             recent_rounds=tuple(

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "265d12a770c4f96665dcd90b9261e5643fcdfd7efce9505c60e9dc535cd90ae9"
+SHA256 = "9ca9da9d23d556aab513e81d44240538c8958b7af744ddc58255c570bf6dc394"

@@ -196,10 +196,9 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "coordinates", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step")
+    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
-    COORDINATES_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
     WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
     MERGE_FIELD_NUMBER: _ClassVar[int]
@@ -221,7 +220,6 @@ class RunConfig(_message.Message):
     OUTER_STEP_FIELD_NUMBER: _ClassVar[int]
     seed: int
     density: float
-    coordinates: int
     selection: int
     wire_dtype: str
     merge: str
@@ -241,7 +239,7 @@ class RunConfig(_message.Message):
     split_work: bool
     steps: int
     outer_step: str
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ...) -> None: ...
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position", "uses_receipts", "is_bandwidth_limited", "was_cut")

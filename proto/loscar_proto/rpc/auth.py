@@ -74,7 +74,7 @@ def check_server_security(host: str, security: ServerSecurity) -> str | None:
     if security.certificate is None:
         missing_options.append("--tls-cert and --tls-key")
     if security.token is None:
-        missing_options.append("--token")
+        missing_options.append("--token-file")
     missing = " and ".join(missing_options)
     if missing and not security.insecure:
         raise ConfigError(f"{host} can be reached from outside: give {missing}, or --insecure to allow this")

@@ -78,11 +78,12 @@ def test_images_have_a_non_root_user_and_a_health_check() -> None:
     ("image", "options", "command", "status", "cause"),
     [
         pytest.param(
-            SERVER_IMAGE, (), "server --listen 0.0.0.0:50051 --token t --tls-cert /none.pem --tls-key /none-key.pem",
+            SERVER_IMAGE, (), "server --listen 0.0.0.0:50051 --token-file /etc/hostname "
+            "--tls-cert /none.pem --tls-key /none-key.pem",
             3, "/none-key.pem: No such file or directory", id="no certificate",
         ),
         pytest.param(
-            SERVER_IMAGE, (), "server --listen 0.0.0.0:50051 --token t",
+            SERVER_IMAGE, (), "server --listen 0.0.0.0:50051 --token-file /etc/hostname",
             3, "0.0.0.0 can be reached from outside", id="no TLS",
         ),
         pytest.param(

@@ -64,7 +64,7 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     ),
     (
         PLAIN,
-        RunConfig(coordinates=9, local_steps=1, selection=SelectionKind.RANDOM, wire_dtype=WireDtype.BFLOAT16),
+        RunConfig(density=0.25, local_steps=1, selection=SelectionKind.RANDOM, wire_dtype=WireDtype.BFLOAT16),
         ServerLimits(start_delay_s=0.5, max_workers=3),
     ),
     (
@@ -74,7 +74,7 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     ),
     (
         WITH_BUFFERS,
-        RunConfig(coordinates=7, local_steps=1, selection=SelectionKind.TOPK, wire_dtype=WireDtype.INT8),
+        RunConfig(density=0.19, local_steps=1, selection=SelectionKind.TOPK, wire_dtype=WireDtype.INT8),
         ServerLimits(start_delay_s=0.5, recovery_timeout_s=5.0, divergence_factor=3.0, round_timeout_s=5.0),
     ),
 )

@@ -35,7 +35,7 @@ from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.process import ServerOptions, ServerProcess
 
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
+WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
 FILES = ["/", "/page.js", "/page.css"]
 
 
@@ -234,7 +234,9 @@ def test_dashboard_uses_certificate_of_run(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_invalid_dashboard_configuration_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="can be reached from outside: give --tls-cert and --tls-key and --token"):
+    with pytest.raises(
+        ConfigError, match="can be reached from outside: give --tls-cert and --tls-key and --token-file"
+    ):
         Dashboard("0.0.0.0:0", ServerSecurity())
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"

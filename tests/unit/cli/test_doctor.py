@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from certificates import make_certificates
-from processes import Processes
+from processes import Processes, token_flags
 
 from loscar_cli.commands import doctor
 from loscar_cli.commands.doctor import CheckWarning
@@ -111,13 +111,13 @@ def test_server_check_reports_status_or_cause_of_failure(
 ) -> None:
     good = pki / "good"
     pair = ["--tls-cert", str(good / "server.pem"), "--tls-key", str(good / "server-key.pem")]
-    server = processes.server("--token", "right", *pair)
+    server = processes.server(*token_flags("right"), *pair)
     server_flags = ["--server", server.address, "--tls-ca", good / "ca.pem"]
-    finding = run_check("server", *server_flags, "--token", "right")
+    finding = run_check("server", *server_flags, *token_flags("right"))
     assert finding["state"] == "ok"
     assert f"run {server.run_id[:8]}, waiting, round 0, 0 members" in finding["text"]
     for flags, code, message in (
-        ([*server_flags, "--token", "wrong"], 11, "wrong token"),
+        ([*server_flags, *token_flags("wrong")], 11, "wrong token"),
         (server_flags, 11, "requires a token"),
         (
             ["--server", server.address, "--tls-ca", pki / "other" / "ca.pem"],
@@ -136,7 +136,7 @@ def test_server_check_reports_status_or_cause_of_failure(
     silent = run_check("server", "--server", f"127.0.0.1:{taken_port}")
     assert silent["exit_code"] == 4
     monkeypatch.setattr(doctor, "PROTOCOL_VERSION", 99)
-    other = run_check("server", *server_flags, "--token", "right")
+    other = run_check("server", *server_flags, *token_flags("right"))
     assert other["exit_code"] == 6
     assert f"uses protocol {PROTOCOL_VERSION}, but this client uses 99" in other["text"]
 

@@ -11,7 +11,7 @@ import grpc
 import pytest
 import torch
 from paths import HARNESS
-from processes import Process, Processes, Server, status_of, wait_until
+from processes import Process, Processes, Server, status_of, token_flags, wait_until
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
@@ -38,20 +38,20 @@ def fetch(processes: Processes, *arguments: str) -> Process:
 
 def test_fetch_downloads_model_from_running_server(processes: Processes, tmp_path: Path) -> None:
     """The download requires the token and returns the model of the last committed round."""
-    flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", "--token", "t", "--linger", "1h"]
+    flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", *token_flags("t"), "--linger", "1h"]
     server = processes.server(*flags)
-    train(processes, server, "--token", "t").wait_for_output("joined run")
+    train(processes, server, *token_flags("t")).wait_for_output("joined run")
     rejected = fetch(processes, "--server", server.address, "--output", str(tmp_path / "no"))
     assert rejected.wait() == 11, rejected.err
     assert not (tmp_path / "no").exists()
 
-    options = ("--server", server.address, "--token", "t", "--json", "--output")
+    options = ("--server", server.address, *token_flags("t"), "--json", "--output")
     rounds = []
     for name in ("first.safetensors", "second.safetensors"):
         goal = rounds[-1] if rounds else 0
 
         def round_advanced(goal: int = goal) -> bool:
-            status = processes.loscar("status", "--server", server.address, "--token", "t", "--json")
+            status = processes.loscar("status", "--server", server.address, *token_flags("t"), "--json")
             assert status.wait() == 0, status.err
             return int(json.loads(status.out)["round"]) > goal
 
@@ -70,7 +70,7 @@ def test_fetch_downloads_model_from_running_server(processes: Processes, tmp_pat
     assert "1.running_mean" in first, "the model must include its buffers"
     assert any((first[name] != second[name]).any() for name in first)
 
-    process = fetch(processes, "--server", server.address, "--token", "t", "--output", str(tmp_path / "text"))
+    process = fetch(processes, "--server", server.address, *token_flags("t"), "--output", str(tmp_path / "text"))
     assert process.out.startswith(f"{tmp_path / 'text'}: ")
     assert f"of run {server.run_id[:8]} at 1:" in process.out
 

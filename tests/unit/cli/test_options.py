@@ -14,7 +14,6 @@ from loscar_cli import options
 from loscar_cli.commands.run import read_run_plan
 from loscar_cli.main import build_parser, main
 from loscar_cli.options import expand_config_file
-from loscar_cli.ray_options import read_ray_options
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
@@ -44,7 +43,7 @@ CHANGED: dict[type, dict[str, Any]] = {
         "worker_timeout_s": 25.5,
         "divergence_factor": 2.5,
         "minority": Position(2, 15),
-        "max_parameters": 10**6,
+        "max_workers": 10**6,
     },
     ServerOptions: {
         "listen": "[::1]:5",
@@ -53,7 +52,7 @@ CHANGED: dict[type, dict[str, Any]] = {
         "keep_checkpoints": 1,
         "resume": True,
     },
-    StreamLimits: {"joins_per_second": 1, "max_all_reduce_bytes": 1 << 30},
+    StreamLimits: {"max_all_reduce_bytes": 1 << 30},
     WorkerOptions: {"servers": "a:1;b:2", "local_steps": "auto", "overlap_steps": 3, "slowdown": 1.5, "lr": 1e-4},
 }
 
@@ -134,7 +133,6 @@ def test_run_can_be_repeated_from_its_directory(method: str, tmp_path: Path) -> 
     directory = RunDirectory(tmp_path)
     directory.write_options(first)
     again = build_parser("run").parse_args(expand_config_file(["run", "--config", str(directory.config)]))
-    assert read_ray_options(again) is None
     assert read_run_plan(again).config == read_run_plan(first).config
 
 

@@ -32,7 +32,7 @@ from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
+WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
 RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)
 MEMBER = MemberStatus(
     name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, latency_s=0.5, local_steps=4,

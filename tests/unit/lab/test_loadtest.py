@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from processes import Process, Processes, status_of, wait_until
+from processes import Process, Processes, status_of, token_flags, wait_until
 
 from loscar_cli.main import build_parser, main
 from loscar_core.errors import ConfigError
@@ -103,9 +103,9 @@ def test_format_capacity_reports_largest_count_within_limit() -> None:
 
 
 def test_existing_server_can_be_measured(processes: Processes) -> None:
-    server = processes.server("--min-workers", "4", "--density", "0.05", "--token", "secret")
+    server = processes.server("--min-workers", "4", "--density", "0.05", *token_flags("secret"))
     result = result_of(
-        loadtest(processes, "--server", server.address, "--token", "secret", "--rounds", "10", "--no-reference")
+        loadtest(processes, "--server", server.address, *token_flags("secret"), "--rounds", "10", "--no-reference")
     )
     assert result["rounds"] == 10
     assert result["server_cpu_ms_per_contribution"] is None

@@ -225,12 +225,12 @@ def test_results_and_options_match_run_directories(runs: Path, report: Report) -
 
 
 def test_effective_option_values_are_shown(tmp_path: Path) -> None:
-    simulate(tmp_path / "few", "--rounds", "1", "--coordinates", "3")
+    simulate(tmp_path / "few", "--rounds", "1", "--density", "0.01")
     simulate(tmp_path / "apart", "--rounds", "1", "--method", "dppf")
     with redirect_stdout(io.StringIO()):
         assert main(["report", str(tmp_path / "few"), str(tmp_path / "apart"), "--output", str(tmp_path / "out")]) == 0
     options = Page(tmp_path / "out" / "report.html").table("")
-    assert options["--density"] == {"": "--density", "few": "–", "apart": "1.0"}
+    assert options["--density"] == {"": "--density", "few": "0.01", "apart": "1.0"}
     assert options["--merge"] == {"": "--merge", "few": "delay-corrected", "apart": "–"}
     assert options["--seed"] == {"": "--seed", "few": "0", "apart": "0"}
 

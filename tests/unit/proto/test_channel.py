@@ -87,9 +87,9 @@ def test_public_address_requires_tls_and_token() -> None:
     check_server_security("127.0.0.1", ServerSecurity())
     check_server_security("0.0.0.0", ServerSecurity(insecure=True))
     check_server_security("0.0.0.0", ServerSecurity(token="t", certificate=pem, key=pem))
-    with pytest.raises(ConfigError, match="--tls-cert and --tls-key and --token, or --insecure"):
+    with pytest.raises(ConfigError, match="--tls-cert and --tls-key and --token-file, or --insecure"):
         check_server_security("0.0.0.0", ServerSecurity())
-    with pytest.raises(ConfigError, match="give --token, or"):
+    with pytest.raises(ConfigError, match="give --token-file, or"):
         check_server_security("host", ServerSecurity(certificate=pem, key=pem))
     with pytest.raises(ConfigError, match="give --tls-cert and --tls-key, or"):
         check_server_security("::", ServerSecurity(token="t"))

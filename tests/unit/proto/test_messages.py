@@ -110,7 +110,6 @@ def configs() -> st.SearchStrategy[RunConfig]:
     special = {
         "seed": st.integers(0, (1 << 63) - 1),
         "density": st.none() | st.floats(0, 1, exclude_min=True),
-        "coordinates": st.none() | st.integers(1, 1 << 40),
         "selection": st.sampled_from(list(SelectionKind)),
         "sync_interval_s": st.none() | positive,
         "duration_s": st.none() | positive,
@@ -447,7 +446,7 @@ def test_shared_selection_round_stays_within_size_budget(
     """Each direction costs at most 1.01 times the values, plus 64 + ⌈n/8⌉ bytes per bucket for n workers."""
 
     config = RunConfig(
-        coordinates=coordinates,
+        density=(coordinates - 0.5) / dimension,
         selection=SelectionKind.RANDOM,
         wire_dtype=wire_dtype,
         local_steps=1,
@@ -498,7 +497,7 @@ def test_top_k_round_costs_little_more_than_values_and_indices(
 ) -> None:
     """All workers have the same progress, so the union of their selections equals each selection."""
     config = RunConfig(
-        coordinates=coordinates,
+        density=(coordinates - 0.5) / dimension,
         selection=SelectionKind.TOPK,
         wire_dtype=wire_dtype,
         local_steps=1,

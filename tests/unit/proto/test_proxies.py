@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 import pytest
 from certificates import make_certificates
-from processes import DEADLINE_S, Processes, wait_until
+from processes import DEADLINE_S, Processes, token_flags, wait_until
 from torch import nn
 
 import loscar
@@ -291,7 +291,7 @@ def test_warning_about_missing_tls_or_token_says_who_has_access() -> None:
 
 @pytest.mark.slow
 def test_idle_connection_is_closed_without_a_rejection(processes: Processes) -> None:
-    server = processes.server("--token", "t", "--log-level", "debug")
+    server = processes.server(*token_flags("t"), "--log-level", "debug")
     with grpc.insecure_channel(server.address) as channel:
         grpc.channel_ready_future(channel).result(DEADLINE_S)
         server.wait_for_output("made no authenticated call")

@@ -13,7 +13,8 @@ from typing import Any
 import grpc
 import psutil
 import pytest
-from processes import DEADLINE_S, Processes, Server, status_of, wait_until
+from limit_overrides import with_limits
+from processes import DEADLINE_S, Processes, Server, status_of, token_flags, wait_until
 from raw_client import PREFACE, Http2, ManualWorker, RawStream, make_engine
 from short_timeouts import FETCHES
 
@@ -31,19 +32,8 @@ SHORT_TIMEOUTS_SCRIPT = Path(__file__).resolve().parents[2] / "harness" / "short
 DIMENSION = 6_000_000
 """A model of 24 MB, which is more than a connection buffers for a peer that does not read."""
 
-FLAGS = [
-    "--min-workers",
-    "1",
-    "--coordinates",
-    "100",
-    "--worker-timeout",
-    "2s",
-    "--max-workers",
-    "4",
-    "--max-params",
-    "6e6",
-]
-FLAGS += ["--joins-per-second", "100000", "--streams-per-host", "6", "--wire-dtype", "float32"]
+FLAGS = ["--min-workers", "1", "--density", str(99.5 / DIMENSION), "--worker-timeout", "2s", "--max-workers", "4"]
+FLAGS += ["--wire-dtype", "float32"]
 
 
 class LiveRun:
@@ -154,7 +144,7 @@ def test_silent_member_loses_its_lease(run: LiveRun) -> None:
 
 def test_server_does_not_buffer_unauthenticated_calls(processes: Processes) -> None:
     """Messages of 4 MB are sent except for their last byte. A server that read them would have to buffer them all."""
-    server = processes.server("--token", "secret")
+    server = processes.server(*token_flags("secret"))
     size, methods = 4_000_000, [STATUS_METHOD, STOP_METHOD, FETCH_MODEL_METHOD, TRAIN_METHOD]
     methods += ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/no.such.Service/Method"]
     methods += ["/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"]
@@ -183,7 +173,8 @@ def test_server_does_not_buffer_unauthenticated_calls(processes: Processes) -> N
 
 
 LIMITED = """
-import resource, runpy, sys
+import os, resource, runpy, sys
+sys.path.insert(0, os.path.dirname(sys.argv[1]))
 resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
 runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
@@ -192,12 +183,11 @@ runpy.run_path(sys.argv.pop(1), run_name="__main__")
 def test_unauthenticated_connections_do_not_exhaust_file_descriptors(processes: Processes, tmp_path: Path) -> None:
     """The server may open 100 files, and 120 connections are held open. Every round ends with a checkpoint."""
     flags = [
-        "--token",
-        "t",
+        *token_flags("t"),
         "--min-workers",
         "1",
-        "--coordinates",
-        "4",
+        "--density",
+        "0.5",
         "--checkpoint-dir",
         str(tmp_path),
         "--keep-checkpoints",
@@ -293,16 +283,19 @@ def test_worker_name_cannot_inject_log_lines(run: LiveRun) -> None:
 # --- capacity limits ----------------------------------------------------------------------------------------
 
 
-def test_streams_above_per_host_limit_are_rejected(processes: Processes) -> None:
-    server = processes.server("--min-workers", "3", "--streams-per-host", "2")
+def test_per_host_limit_counts_only_streams_that_are_not_members(processes: Processes) -> None:
+    """Behind a proxy, a fleet of any size comes from one host."""
+    server = processes.server("--min-workers", "9", program=with_limits(streams_per_host=2, hello_timeout_s=600))
     with contextlib.ExitStack() as stack:
         channel = stack.enter_context(grpc.insecure_channel(server.address))
-        for name in ("first", "second"):  # A reply proves that the server has counted the stream.
+        for name in ("first", "second", "third"):
             stream = stack.enter_context(RawStream(channel))
             stream.send(make_engine(name, 8).make_hello())
             assert isinstance(stream.read(), Welcome)
+        for _ in range(2):  # The metadata proves that the server has counted the stream.
+            stack.enter_context(RawStream(channel)).call.initial_metadata()
         ends = [stack.enter_context(RawStream(channel)).status() for _ in range(2)]
-    assert ends == [(grpc.StatusCode.RESOURCE_EXHAUSTED, "RejectedError: 127.0.0.1 has 2 streams already")] * 2
+    assert ends == [(grpc.StatusCode.RESOURCE_EXHAUSTED, "RejectedError: 127.0.0.1 has 5 streams already")] * 2
     assert [(entry.kind, entry.count) for entry in status_of(server.address).rejections] == [("RejectedError", 2)]
 
 
@@ -321,7 +314,7 @@ def test_members_above_limit_are_rejected(run: LiveRun) -> None:
 
 
 def test_model_above_size_limit_is_rejected(processes: Processes) -> None:
-    server = processes.server("--min-workers", "1", "--max-params", "1000")
+    server = processes.server("--min-workers", "1", program=with_limits(max_parameters=1000))
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
         stream.send(make_engine("large", 1001).make_hello())
         code, details = stream.status()
@@ -361,7 +354,7 @@ async def try_admit(interceptor: AdmissionInterceptor, call: FakeContext) -> boo
 def test_joins_above_rate_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.monotonic()
     monkeypatch.setattr(admission.time, "monotonic", lambda: now)
-    interceptor = AdmissionInterceptor(None, StreamLimits(joins_per_second=3))
+    interceptor = AdmissionInterceptor(None, StreamLimits(joins_per_second=3), lambda: 0)
 
     async def joins() -> None:
         nonlocal now

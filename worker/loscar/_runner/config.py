@@ -18,6 +18,9 @@ class WorkerOptions:
     """The options of `loscar worker`. Fields that are declared with `option` are described by their help texts.
 
     Attributes:
+        result: The JSON file that receives the final metrics.
+        rounds_log: The file that receives a JSON line for every round.
+        drain_timeout_s: Maximum time to send unsent progress before leaving the run.
         run_id: The 16-byte ID of the run to join, or empty to join any run.
         token: The run's access token.
         tls_ca: The certificate of the authority that signed the server's certificate, or `system`.
@@ -63,22 +66,22 @@ class WorkerOptions:
     )
     connect_timeout_s: float = option(60.0, "how long to try to connect to a server", "TIME", minimum=0)
     server_timeout_s: float = option(600.0, "how long to continue training without a server", "TIME", minimum=0)
-    result: Path | None = option(None, "write the final metrics to this JSON file", "FILE")
     checkpoint: Path | None = option(None, "save the worker's state to this file, and resume from it", "FILE")
     checkpoint_every_s: float = option(60.0, "time between checkpoints", "TIME", minimum=0)
-    drain_timeout_s: float = option(5.0, "maximum time to send unsent progress before leaving", "TIME", minimum=0)
     metadata: str | None = option(
         None, "further settings that all workers must share; KEY= excludes one from the comparison", "KEY=VALUE[,…]"
     )
     save_model: Path | None = option(
         None, "write the final model here (default for COMMAND: a new loscar-model.safetensors)", "FILE"
     )
-    rounds_log: Path | None = option(None, "write a JSON line here for every round", "FILE")
     task: str = option("digits", "a built-in task such as digits, or package.module:factory", "NAME")
     data_dir: Path | None = option(None, "dataset directory (default: LOSCAR_DATA_DIR, then .data)", "DIR")
     batch_size: int | None = option(None, "batch size (default: the task's)", "N", minimum=1)
     lr: float | None = option(None, "learning rate (default: the task's)", "RATE")
     partition: str = option("iid", "how to partition the samples: iid, dirichlet:ALPHA or by-label", "HOW")
+    result: Path | None = None
+    rounds_log: Path | None = None
+    drain_timeout_s: float = 5.0
     run_id: bytes = b""
     token: str | None = None
     tls_ca: Path | None = None

@@ -59,7 +59,7 @@ FINISHED_RUN_CONNECT_TIMEOUT_S = 3.0
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
 """Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
 
-OUTPUT_OPTIONS = ("result", "rounds_log", "save_model", "checkpoint")
+OUTPUT_OPTIONS = ("save_model", "checkpoint")
 """Options that name an output file."""
 
 JOIN_OPTIONS = (
@@ -253,7 +253,7 @@ def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -
         with _best_effort(options, "checkpoint"):
             save_worker_checkpoint(options.checkpoint, {"end_marker": end_marker})
     if options.result is not None:
-        with _best_effort(options, "result"):
+        with BestEffortWrites(str(options.result)):
             write_json(options.result, collect_results(session, timer))
 
 
@@ -332,7 +332,7 @@ def _join(
     round_callbacks: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.record_round]
     if options.rounds_log is not None:
         path = options.rounds_log
-        best_effort = _best_effort(options, "rounds_log")
+        best_effort = BestEffortWrites(str(path))
         is_first = True
 
         def write(record: RoundRecord) -> None:
@@ -416,7 +416,7 @@ def _train(
 
 
 def collect_results(session: Session, timer: StepTimer) -> dict[str, Any]:
-    """Return the worker's final metrics for the --result file."""
+    """Return the worker's final metrics for its file in the run directory."""
     return {
         "name": session.name,
         "slot": session.slot,
