@@ -28,59 +28,98 @@ COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose 
 up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: speedup release run test test-integrations test-deployment test-kubernetes test-slow test-all test-long test-python310 test-wine test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types types-platforms proto clean
+.PHONY: run test test-all test-extra lint bench docs proto up down release clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
 
-test: lint types
+test: lint
 	$(PYTEST) -m "not slow and not long" $(ARGS)
 
-# The tests of the integrations with Lightning, Transformers, Accelerate and PEFT.
-test-integrations: $(VENV)/dev.stamp
-	$(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py saving.py ranks.py) $(ARGS)
+lint: $(VENV)/test.stamp
+	@$(BIN)/python -c 'import sys; sys.exit("the checks and the full test suite need Python 3.11 or newer" if sys.version_info < (3, 11) else 0)'
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-cache --no-logo
+	$(BIN)/mypy --num-workers 2
 
-# One Compose deployment that trains to its end. It needs a container engine.
-test-deployment: $(VENV)/test.stamp
-	$(BIN)/python -m pytest tests/deployment/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)
+# Expands to nothing if NAME is one of the given names, and otherwise stops make.
+check-name = $(if $(and $(filter 1,$(words $(NAME))),$(filter $1,$(NAME))),,\
+	$(error `make $@` needs NAME=..., got '$(NAME)'. The names are: $(sort $1)))
 
-# Training runs on the cluster that kubectl points to, in namespaces of their own. The cluster must be able to pull
-# LOSCAR_SERVER_IMAGE and LOSCAR_WORKER_IMAGE.
-test-kubernetes: $(VENV)/test.stamp
-	$(BIN)/python -m pytest tests/deployment/cluster $(ARGS)
+# The suites of `make test-extra NAME=...`, which CONTRIBUTING.md describes. `suite.NAME` holds the commands of a suite,
+# and `needs.NAME` the environments that it needs.
+SUITES = $(patsubst suite.%,%,$(filter suite.%,$(.VARIABLES)))
 
-# The tests that `make test` leaves out because they are slow. They run every night and before a release.
-test-slow: $(VENV)/dev.stamp $(PROTO_VENV)/stamp
-	$(PYTEST) -m "slow and not long" $(ARGS)
+needs.slow := $(VENV)/dev.stamp $(PROTO_VENV)/stamp
+suite.slow = $(PYTEST) -m "slow and not long" $(ARGS)
+
+needs.integrations := $(VENV)/dev.stamp
+suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py saving.py ranks.py) $(ARGS)
+
+needs.deployment := $(VENV)/test.stamp
+suite.deployment = $(BIN)/python -m pytest tests/deployment/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)
+
+needs.compose := $(VENV)/test.stamp
+suite.compose = $(BIN)/python -m pytest tests/deployment/compose $(ARGS)
+
+needs.kubernetes := $(VENV)/test.stamp
+suite.kubernetes = $(BIN)/python -m pytest tests/deployment/cluster $(ARGS)
+
+needs.types := $(VENV)/test.stamp
+suite.types = for platform in win32 darwin; do $(BIN)/mypy --platform $$platform --cache-dir .mypy_cache/$$platform || exit; done
+
+needs.gpu := $(VENV)/dev.stamp
+suite.gpu = PYTHON=$(BIN)/python sh tests/gpu/run.sh $(ARGS)
+
+needs.long := $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp $(SKYPILOT)/stamp
+define suite.long
+$(BIN)/python -m pytest -m long $(ARGS)
+$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py $(ARGS)
+$(PROGRAMS)/bin/python -m pytest -m long tests/e2e/test_programs.py $(ARGS)
+endef
+
+# PYTHON must be 3.11 or newer, because one run mixes workers of both versions.
+needs.python310 := $(VENV)/test.stamp
+define suite.python310
+$(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/test.stamp
+$(VENV310)/bin/python -m pytest --numprocesses $(JOBS) -m "not slow and not long" tests/unit/worker tests/unit/proto \
+	tests/integration/test_join.py tests/integration/test_session.py $(ARGS)
+$(VENV310)/bin/python -m pytest tests/integration/test_attach.py tests/e2e/test_recovery.py \
+	-k "unmodified_scripts_join or exit_handler_knows or server_crash_loses" $(ARGS)
+$(BIN)/python -m pytest tests/e2e/test_python310.py $(ARGS)
+endef
+
+needs.wine := $(VENV)/test.stamp $(WINE_VENV)/stamp
+define suite.wine
+$(BIN)/python -m pytest tests/platforms -k wine $(ARGS)
+tests/platforms/wine.sh python -m pytest -m "not long" tests/platforms $(ARGS) </dev/null
+endef
+
+test-extra: $(needs.$(NAME))
+	$(call check-name,$(SUITES))
+	$(suite.$(NAME))
 
 # Everything that an ordinary Linux machine can test; about an hour. Container tests are skipped without an engine.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
-test-all: test types-platforms test-slow compose-test
+test-all: test $(needs.slow)
+	$(suite.types)
+	$(suite.slow)
+	$(suite.compose)
 
-# Tests that take minutes, or need a browser, Ray, systemd, Slurm or many training libraries.
-test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp $(SKYPILOT)/stamp
-	$(BIN)/python -m pytest -m long $(ARGS)
-	$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py $(ARGS)
-	$(PROGRAMS)/bin/python -m pytest -m long tests/e2e/test_programs.py $(ARGS)
+# `make bench NAME=...` runs the script of that name in benchmarks/, or the fuzzer. ARGS=--help describes it.
+BENCHMARKS := fuzz $(filter-out _%,$(basename $(notdir $(wildcard benchmarks/*/*.py))))
+BENCH_SCRIPT = $(wildcard benchmarks/*/$(NAME).py)
+bench.fuzz = $(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json
+bench.schedules = PYTHONPATH=tests/harness:tests/protocol $(BIN)/python $(BENCH_SCRIPT)
+bench.compose_load = PYTHONPATH=tests/deployment/compose $(BIN)/python $(BENCH_SCRIPT)
+# An invalid name installs nothing.
+BENCH_NEEDS = $(if $(filter fuzz,$(NAME)),$(VENV)/fuzz.stamp,$(if $(filter $(BENCHMARKS),$(NAME)),$(VENV)/dev.stamp))
 
-# The worker's tests on Python 3.10, and a run with workers of both versions. PYTHON must be 3.11 or newer.
-test-python310: $(VENV)/test.stamp
-	$(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/test.stamp
-	$(VENV310)/bin/python -m pytest --numprocesses $(JOBS) -m "not slow and not long" tests/unit/worker tests/unit/proto \
-		tests/integration/test_join.py tests/integration/test_session.py $(ARGS)
-	$(VENV310)/bin/python -m pytest tests/integration/test_attach.py tests/e2e/test_recovery.py \
-		-k "unmodified_scripts_join or exit_handler_knows or server_crash_loses" $(ARGS)
-	$(BIN)/python -m pytest tests/e2e/test_python310.py $(ARGS)
-
-# Windows workers under Wine against a Linux server, and then the tests of the Windows job in the GitHub workflow.
-test-wine: $(VENV)/test.stamp $(WINE_VENV)/stamp
-	$(BIN)/python -m pytest tests/platforms -k wine $(ARGS)
-	tests/platforms/wine.sh python -m pytest -m "not long" tests/platforms $(ARGS) </dev/null
-
-# Tests and a benchmark that need a GPU. For a machine without a network see tests/gpu/pack.sh.
-test-gpu: $(VENV)/dev.stamp
-	PYTHON=$(BIN)/python sh tests/gpu/run.sh $(ARGS)
+bench: $(BENCH_NEEDS)
+	$(call check-name,$(BENCHMARKS))
+	$(or $(bench.$(NAME)),$(BIN)/python $(BENCH_SCRIPT)) $(ARGS)
 
 # Run all tests, build the source archive and the wheel in dist/, and test both in new environments.
 release: test-all
@@ -101,72 +140,9 @@ up:
 down:
 	$(COMPOSE) down $(ARGS)
 
-# Tests with real containers; takes some minutes and needs a container engine.
-compose-test: $(VENV)/test.stamp
-	$(BIN)/python -m pytest tests/deployment/compose $(ARGS)
-
 # Build the documentation in site/. Warnings are errors.
 docs: $(VENV)/docs.stamp
 	$(BIN)/mkdocs build --strict $(ARGS)
-
-# Run the benchmarks in sequence, which takes about an hour. Downloads a9a if it is missing.
-bench: $(VENV)/bench.stamp
-	status=0; for script in commands/cli_start.py worker/session_overhead.py worker/training_thread.py \
-		worker/training_throughput.py server/goodput.py server/averaging.py \
-		"server/averaging.py --params 250e3 --rounds 100" links/link_payload.py links/index_coding.py links/wire_dtypes.py \
-		links/topk.py server/shards.py memory/large_model.py commands/default_run.py "learning/a9a.py --download" \
-		speedup/loss_gain.py; do \
-		$(BIN)/python benchmarks/$$script || status=1; done; $(BIN)/python benchmarks/summary.py; exit $$status
-
-# The speedup over the fastest machine; about three CPU hours without recorded runs. ARGS="--data-dir DIR" finds CIFAR-10.
-speedup: $(VENV)/dev.stamp
-	$(BIN)/python benchmarks/speedup/speedup.py $(ARGS)
-
-# Measure loss per byte for all wire dtypes and selections (15 minutes). Needs CIFAR-10 in the data directory.
-convergence: $(VENV)/dev.stamp
-	status=0; for task in digits "cifar10 --seeds 0,1"; do \
-		$(BIN)/python benchmarks/learning/convergence.py --task $$task $(ARGS) || status=1; done; exit $$status
-
-# Inject process and link failures for a minute, then audit the run. Uses five seeds of about three minutes each.
-chaos: $(VENV)/worker.stamp
-	$(BIN)/python benchmarks/reliability/chaos.py $(ARGS)
-
-# Fuzz the server with a million random message sequences. Coverage-guided if atheris has a wheel for this Python.
-fuzz: $(VENV)/fuzz.stamp
-	$(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json $(ARGS)
-
-# Test the state machines with far more random schedules than `make test` does.
-schedules: $(VENV)/dev.stamp
-	PYTHONPATH=tests/harness:tests/protocol $(BIN)/python -P benchmarks/reliability/schedules.py $(ARGS)
-
-# Run rounds for an hour while workers join and leave.
-soak: $(VENV)/worker.stamp
-	$(BIN)/python benchmarks/reliability/soak.py $(ARGS)
-
-# The cost of a round with up to 256 synthetic workers; ten minutes.
-load: $(VENV)/worker.stamp
-	$(BIN)/python benchmarks/server/load.py $(ARGS)
-
-# The compose stack over slow and lossy links: five minutes, besides building images. Needs root and a container engine.
-loadtest: $(VENV)/test.stamp
-	PYTHONPATH=tests/deployment/compose $(BIN)/python benchmarks/server/compose_load.py $(ARGS)
-
-# Tests of the papers' claims on real data, and their experiments; some hours. Each script can also be run alone.
-claims: $(VENV)/dev.stamp
-	status=0; for script in benchmarks/papers/[a-z]*.py; do $(BIN)/python $$script || status=1; done; exit $$status
-
-lint: $(VENV)/test.stamp
-	@$(BIN)/python -c 'import sys; sys.exit("the checks and the full test suite need Python 3.11 or newer" if sys.version_info < (3, 11) else 0)'
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-cache --no-logo
-
-types: $(VENV)/test.stamp
-	$(BIN)/mypy --num-workers 2
-
-# Finds uses of functions and constants that Windows or macOS lack.
-types-platforms: $(VENV)/test.stamp
-	for platform in win32 darwin; do $(BIN)/mypy --platform $$platform --cache-dir .mypy_cache/$$platform || exit; done
 
 proto: $(PROTO_VENV)/stamp
 	$(PROTO_VENV)/bin/python proto/generate.py $(GENERATED)
@@ -194,12 +170,6 @@ $(VENV)/long.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 $(VENV)/docs.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable '.[docs]'
 	touch $@
-
-$(VENV)/bench.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
-	$(INSTALL) --editable '.[dev]'
-	$(INSTALL) --editable '.[bench]' \
-		&& touch $@ || echo 'torchft cannot be installed here: it will be missing from the comparison' >&2
-	touch $(VENV)/dev.stamp $(VENV)/test.stamp $(VENV)/worker.stamp
 
 $(VENV)/fuzz.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable .

@@ -16,7 +16,7 @@ jobs:
           - python: "3.11"
             make-arguments: ""
           - python: "3.10"
-            make-arguments: test-python310 TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
+            make-arguments: test-extra NAME=python310 TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
     name: Python ${{ matrix.python }}
     steps:
       - uses: actions/checkout@v4

@@ -6,8 +6,8 @@ messages, broken streams, worker and server crashes, stale servers and clock jum
 auto-tuned, and one kind uses only default settings. Target: no violation in 1,000 schedules that each have at least
 three broken streams or crashes. `make test-all` verifies that the schedules detect every disabled protocol rule.
 
-    make schedules                              ten minutes of CPU time, on all cores
-    make schedules ARGS="--schedules 10000"
+    make bench NAME=schedules      ten minutes of CPU time, on all cores
+    make bench NAME=schedules ARGS="--schedules 10000"
 """
 
 from __future__ import annotations

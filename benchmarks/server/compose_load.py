@@ -7,8 +7,8 @@ TCP, and the emulator adds delays above TCP. If packets cannot be dropped, each 
 ten seconds instead. Targets: the global model has an accuracy of at least 0.9, and no worker is idle for more than 5
 % of its time.
 
-    make loadtest                       about five minutes plus image builds; needs root and a container engine
-    make loadtest ARGS="--resets"       connection resets instead of packet loss
+    make bench NAME=compose_load                  five minutes plus image builds; needs root and a container engine
+    make bench NAME=compose_load ARGS=--resets    connection resets instead of packet loss
 """
 
 from __future__ import annotations

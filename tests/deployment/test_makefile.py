@@ -1,4 +1,4 @@
-"""Dry-run tests of the PyTorch build that the Makefile installs on each platform."""
+"""Dry-run tests of the Makefile: the PyTorch build that it installs, and the targets that take a name."""
 
 from __future__ import annotations
 
@@ -9,12 +9,25 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from doc_pages import ROOT
+from doc_pages import PAGES, ROOT
 
 CPU_BUILDS = "--extra-index-url https://download.pytorch.org/whl/cpu"
 
+pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="no make on this machine")
 
-@pytest.mark.skipif(shutil.which("make") is None, reason="no make on this machine")
+
+def dry_run(*arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run `make --dry-run`, without the variables of a make process that may have started the tests."""
+    environment = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "NAME", "ARGS")}
+    command = ["make", "--dry-run", *arguments]
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
+
+
+def listed_names(target: str) -> list[str]:
+    """Return the names that the error message of a target offers."""
+    return dry_run(target).stderr.partition("The names are: ")[2].partition(".")[0].split()
+
+
 @pytest.mark.parametrize(
     ("system", "overrides", "expected"),
     [
@@ -45,3 +58,34 @@ def test_pytorch_index_depends_on_the_platform(
 
 def test_installation_page_names_the_cpu_index() -> None:
     assert CPU_BUILDS in (ROOT / "docs" / "installation.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("name", [[], ["NAME=unknown"], ["NAME=%"], ["NAME=_gpt"]])
+@pytest.mark.parametrize(("target", "example"), [("test-extra", "slow"), ("bench", "speedup")])
+def test_invalid_name_lists_the_names_and_installs_nothing(
+    target: str, example: str, name: list[str], tmp_path: Path
+) -> None:
+    result = dry_run(target, *name, f"VENV={tmp_path}/venv")
+    assert result.returncode != 0
+    assert re.search(rf"`make {target}` needs NAME=.*The names are: .*\b{example}\b", result.stderr)
+    assert "pip install" not in result.stdout
+
+
+@pytest.mark.parametrize("target", ["test-extra", "bench"])
+def test_every_name_installs_and_runs_files_that_exist(target: str, tmp_path: Path) -> None:
+    names = listed_names(target)
+    assert names
+    for name in names:
+        result = dry_run(target, f"NAME={name}", f"VENV={tmp_path}/venv")
+        assert result.returncode == 0, result.stderr
+        assert "pip install" in result.stdout, name
+        assert re.search(rf"pytest|mypy|run\.sh|/{name}\.py|/fuzz ", result.stdout), name
+        for path in re.findall(r" ((?:tests|benchmarks)/\S+)", result.stdout):
+            assert (ROOT / path).exists(), name
+
+
+def test_documentation_and_ci_use_only_valid_names() -> None:
+    names = {target: listed_names(target) for target in ("test-extra", "bench")}
+    for path in (*PAGES, ROOT / "CONTRIBUTING.md", ROOT / ".ci" / "run", *ROOT.glob(".github/workflows/*.yml")):
+        for target, name in re.findall(r"(test-extra|bench) NAME=(\w+)", path.read_text(encoding="utf-8")):
+            assert name in names[target], f"{path}: make {target} NAME={name}"

@@ -60,7 +60,7 @@ def test_task_has_no_shared_name_and_restarts_only_after_interruptions() -> None
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(not CLIENT_PYTHON.exists(), reason="`make test-long` installs SkyPilot")
+@pytest.mark.skipif(not CLIENT_PYTHON.exists(), reason="`make test-extra NAME=long` installs SkyPilot")
 def test_client_accepts_the_task_and_rejects_mistakes(tmp_path: Path) -> None:
     def read(text: str, variables: dict[str, str]) -> subprocess.CompletedProcess[str]:
         environment = {"HOME": str(tmp_path), "PATH": os.environ["PATH"], "SKYPILOT_DISABLE_USAGE_COLLECTION": "1"}

@@ -1,4 +1,4 @@
-"""Runs each training library's example with two workers. `make test-long` provides an environment with them all."""
+"""Runs each training library's example with two workers. `make test-extra NAME=long` installs the libraries."""
 
 from __future__ import annotations
 

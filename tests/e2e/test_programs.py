@@ -1,6 +1,6 @@
 """Runs unmodified third-party training programs in runs that split their work.
 
-`make test-long` provides an environment with the versions in programs-requirements.txt.
+`make test-extra NAME=long` provides an environment with the versions in programs-requirements.txt.
 """
 
 from __future__ import annotations

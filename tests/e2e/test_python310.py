@@ -1,4 +1,4 @@
-"""Tests of Python 3.10 together with the Python of the test environment. `make test-python310` prepares both."""
+"""Tests of Python 3.10 together with the test environment's Python. `make test-extra NAME=python310` prepares both."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ PYTHON_310 = ROOT / ".venv-python310" / "bin" / "python"
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(not PYTHON_310.exists(), reason="no .venv-python310: `make test-python310` creates it"),
+    pytest.mark.skipif(
+        not PYTHON_310.exists(), reason="no .venv-python310: `make test-extra NAME=python310` creates it"
+    ),
 ]
 
 JOINING_SCRIPT = """

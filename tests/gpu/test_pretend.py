@@ -98,7 +98,7 @@ def test_workers_on_the_device_split_the_work_of_a_script(build: Build, tmp_path
 
 @pytest.mark.timeout(600)
 def test_make_test_gpu(build: Build, tmp_path: Path) -> None:
-    """Run everything that `make test-gpu` runs, with a smaller model."""
+    """Run everything that `make test-extra NAME=gpu` runs, with a smaller model."""
     small = f"--size small --batch 2 --steps 12 --megabytes 0.3 --output {tmp_path / 'results.json'}"
     reports = run_with_device(build("CUDA"), f"sh gpu/run.sh {small}", tmp_path, 1e-5)
     assert "unordered" not in reports

@@ -1,6 +1,6 @@
 """Tests of workers and commands on Windows and macOS, with real processes and a real server.
 
-On Linux, each test runs with the missing features of these systems hidden, and under Wine (`make test-wine`). On
+On Linux, each test runs with the missing features of these systems hidden, and under Wine (the suite `wine`). On
 Windows and macOS themselves, as in the GitHub workflow, each test runs natively.
 """
 
@@ -75,7 +75,7 @@ def machine(request: pytest.FixtureRequest, processes: Processes, tmp_path: Path
         yield Machine(processes, directory, is_windows=sys.platform == "win32")
     elif request.param == "wine":
         if not (ROOT / ".venv-wine" / "stamp").exists():
-            pytest.skip("no .venv-wine: `make test-wine` creates it")
+            pytest.skip("no .venv-wine: `make test-extra NAME=wine` creates it")
         wine = str(Path(__file__).with_name("wine.sh"))
         yield Machine(processes, directory, True, (wine, "python"), (wine, "loscar"))
         subprocess.run([wine, "--kill"], check=False)  # Wine detaches child processes, so `processes` misses them.

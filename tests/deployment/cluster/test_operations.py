@@ -1,4 +1,4 @@
-"""Tests of the Kubernetes manifests on the cluster that kubectl points to: `make test-kubernetes`.
+"""Tests of the Kubernetes manifests on the cluster that kubectl points to: `make test-extra NAME=kubernetes`.
 
 Each test has a namespace and a PriorityClass of its own. The cluster needs ReadWriteMany volumes, and the images that
 LOSCAR_SERVER_IMAGE and LOSCAR_WORKER_IMAGE name (default: loscar-server and loscar-worker).

@@ -1,4 +1,4 @@
-"""Fixtures for the container tests, which run only when they are selected explicitly: `make compose-test`."""
+"""Fixtures for the container tests, which run only when selected explicitly: `make test-extra NAME=compose`."""
 
 from __future__ import annotations
 

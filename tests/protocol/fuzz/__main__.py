@@ -1,10 +1,10 @@
 """Fuzz the decoders and state machines of the server and the worker.
 
-`make fuzz` runs 10^6 inputs in about 15 minutes. To run the fuzzer directly:
+`make bench NAME=fuzz` runs 10^6 inputs in about 15 minutes. To run the fuzzer directly:
 
     python tests/protocol/fuzz [--runs N] [--seconds S] [--seed N] [--blind]
 
-Mutations are coverage-guided if atheris is installed, which `make fuzz` does where a wheel exists. Otherwise, or
+Mutations are coverage-guided if atheris is installed, which that command does where a wheel exists. Otherwise, or
 with --blind, they are drawn from the seed. `conversation.py` defines the input format and the checks. Inputs run in
 a child process, so that one that hangs or crashes the interpreter is detected and saved too. The exit status is 1
 after a crash, a hang, memory growth or too few inputs.
