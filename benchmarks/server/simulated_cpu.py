@@ -2,17 +2,19 @@
 
 A server and two workers with 124 M parameters run on loopback. Their steps are short and mostly sleep, so that neither
 the steps nor the link limit the rate of averaging. The same case is then simulated as `loscar plan` does it: without
-CPU time, with `DEFAULT_CPU_COSTS`, and with the costs that the real run has just shown.
+CPU time, with `DEFAULT_CPU_COSTS`, and with the costs that the real run has just shown. A second real run with
+`--outer-step off` separates the server's time for the contributions from its time for the outer step.
 
 With the measured costs, the simulated rate may be at most 1.15 times the real one, and must be at least 0.6 times it.
 The default costs fit only machines as fast as the one that ran cpu_cost.py. Run this on an otherwise idle machine.
 
-    python benchmarks/server/simulated_cpu.py      about one minute
+    python benchmarks/server/simulated_cpu.py      about two minutes
 """
 
 from __future__ import annotations
 
 import sys
+from dataclasses import astuple
 from pathlib import Path
 
 from benchmarks import _bench
@@ -51,8 +53,14 @@ def main() -> int:
     }
     real = cpu_cost.measure(case, __file__)
     real_rate = real["million_values_per_s"]
-    measured = CpuCosts(real["worker_ns"], real["server_ns"] / WORKERS)
-    rows = [["real processes", measured.worker_ns, measured.server_ns_per_contribution, real_rate, ""]]
+    without_outer_step = cpu_cost.measure({**case, "outer_step": "off"}, __file__)
+    measured = CpuCosts(
+        worker_ns=real["worker_ns"],
+        server_ns_per_contribution=without_outer_step["server_ns"] / WORKERS,
+        # On a busy machine, noise can make the difference negative.
+        outer_step_ns=max(0.0, round(real["server_ns"] - without_outer_step["server_ns"], 2)),
+    )
+    rows = [["real processes", *astuple(measured), real_rate, ""]]
     ratios = {}
     for name, costs in {
         "no CPU time": CpuCosts(0, 0),
@@ -61,15 +69,14 @@ def main() -> int:
     }.items():
         rate = simulate_rate(arguments.millions, 1 / real["steps_per_s"], costs)
         ratios[name] = round(rate / real_rate, 2)
-        rows.append(
-            [f"simulated, {name}", costs.worker_ns, costs.server_ns_per_contribution, round(rate, 1), ratios[name]]
-        )
-    headings = ["run", "worker ns", "server ns per contribution", "M values/s", "relative to real"]
+        rows.append([f"simulated, {name}", *astuple(costs), round(rate, 1), ratios[name]])
+    headings = ["run", "worker ns", "server ns per contribution", "outer step ns", "M values/s", "relative to real"]
     targets = [
         _bench.Target("simulated rate, upper limit", ratios["measured costs"], "at most", MAX_RATE_RATIO),
         _bench.Target("simulated rate, lower limit", ratios["measured costs"], "at least", MIN_RATE_RATIO),
     ]
-    return _bench.finish("simulated_cpu", arguments, {**case, "real": real}, headings, rows, targets)
+    result = {**case, "real": real, "without_outer_step": without_outer_step}
+    return _bench.finish("simulated_cpu", arguments, result, headings, rows, targets)
 
 
 if __name__ == "__main__":
