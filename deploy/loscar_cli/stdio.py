@@ -9,10 +9,7 @@ import os
 import sys
 from typing import IO, Any
 
-ASCII_FALLBACKS = str.maketrans(
-    dict(zip("▁▂▃▄▅▆▇█", "12345678", strict=True))
-    | {"·": "-", "–": "-", "−": "-", "×": "x", "±": "~", "≤": "<=", "≥": ">=", "…": "..."}
-)
+ASCII_FALLBACKS = str.maketrans({"·": "-", "–": "-", "−": "-", "×": "x", "±": "~", "≤": "<=", "≥": ">=", "…": "..."})
 """ASCII replacements for characters that an encoding lacks. Those used in tables keep their width."""
 
 

@@ -24,7 +24,7 @@ groups:
         for: 10m
         annotations:
           summary: "{{ $value }} workers are in the run of {{ $labels.service }}, fewer than an hour ago"
-      - alert: LoscarContributionsRejected
-        expr: sum by (service, reason) (increase(loscar_server_contributions_total{outcome="rejected"}[10m])) > 0
+      - alert: LoscarWorkerRejected
+        expr: sum by (service) (increase(loscar_server_departures_total{reason="rejected"}[10m])) > 0
         annotations:
-          summary: "{{ $labels.service }} is rejecting contributions: {{ $labels.reason }}"
+          summary: "{{ $labels.service }} has removed a worker for an invalid message; `loscar status` shows the error"

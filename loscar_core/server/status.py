@@ -227,11 +227,6 @@ class RunStatus:
     all_reduces: tuple[AllReduceStatus, ...] = status_field((), "All-reduces that are waiting for tensors.")
 
 
-def combine_step_rates(status: RunStatus, rates: Iterable[float]) -> float:
-    """Return the run's steps per second from those of its workers, which take the same steps if they split the work."""
-    return max(rates, default=0.0) if status.config.get("split_work") else sum(rates)
-
-
 def is_fraction(name: str) -> bool:
     """Return whether the status field `name` holds a fraction between 0 and 1."""
     return name in ("progress", "density") or name.endswith("_fraction")

@@ -1,4 +1,4 @@
-"""Prometheus metrics of a server: gauges for the current state, and counters of events.
+"""Prometheus metrics of a server: the fields of the run's status, and counters of the committed rounds.
 
 A scrape arrives on another thread but reads the state machine on the event loop that owns it, so its values are
 consistent. Every label has a fixed set of values and there are no per-worker series, so the number of series is
@@ -22,11 +22,9 @@ from prometheus_client.registry import Collector
 
 from loscar_core import errors
 from loscar_core.protocol.config import PROTOCOL_VERSION
-from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
-from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, is_fraction, numeric_fields
@@ -36,11 +34,8 @@ ROUND_SECONDS_BUCKETS = (
     *(0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 7.5),
     *(10.0, 15.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0),
 )
-OVERLAP_STEPS_BUCKETS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 ROUND_KIND_LABELS = [kind.name.lower() for kind in RoundKind if kind is not RoundKind.END and not kind.is_async]
 MEMBER_STATES = [state for state in MemberState if state is not MemberState.GONE]
-COMPLETE = "complete"
-REASON_LATE = "late"
 _ERRORS: tuple[type[errors.LoscarError], ...] = (
     errors.LoscarError,
     errors.ConfigError,
@@ -60,15 +55,6 @@ _ERRORS: tuple[type[errors.LoscarError], ...] = (
 )
 ERROR_LABELS = [error.__name__ for error in _ERRORS]
 """Error classes that label rejections; `LoscarError` stands for all other classes."""
-
-REASON_LABELS = [REASON_LATE, *(reason.value for reason in LeaveReason)]
-REASONS_BY_OUTCOME = {
-    "included": [COMPLETE],
-    "partial": REASON_LABELS,
-    "missed": REASON_LABELS,
-    "rejected": ERROR_LABELS,
-}
-"""What can become of a worker's update in a round (averaged fully, partly or not at all), with the possible reasons."""
 
 METRIC_NAME_OVERRIDES = {
     "elapsed_s": "run_seconds",
@@ -101,95 +87,27 @@ class ServerMetrics(Collector):
         )
         self._contributions = Counter(
             "loscar_server_contributions",
-            "Contributions expected by committed rounds, by outcome and reason.",
-            ["outcome", "reason"],
+            "Contributions that committed rounds expected, by whether they were included completely.",
+            ["outcome"],
             registry=None,
         )
-        self._overlap_steps = Histogram(
-            "loscar_server_overlap_steps",
-            "Staleness in steps: optimizer steps between a contributor's previous snapshot and its merge.",
-            buckets=OVERLAP_STEPS_BUCKETS,
-            registry=None,
-        )
+        # Create the series now, so that a rate also counts their first increase.
         for kind in ROUND_KIND_LABELS:
             self._rounds.labels(kind)
-        for outcome, reasons in REASONS_BY_OUTCOME.items():
-            for reason in reasons:
-                self._contributions.labels(outcome, reason)
-        self._round: RoundAccumulator | None = None  # The round that is open.
-        self._departed: dict[int, tuple[str, str]] = {}  # Slot -> outcome and reason, for workers that left the round.
-        self._rounds_missed: dict[int, int] = {}  # Peer ID -> number of rounds that the worker has missed.
-        self._last_rejection = ""  # Error label of the last rejection.
+        self._included = self._contributions.labels("included")
+        self._incomplete = self._contributions.labels("incomplete")
 
     def set_service(self, service: ParameterService, loop: asyncio.AbstractEventLoop) -> None:
         """Set the service to report on, and the event loop that owns it."""
         self._service, self._loop = service, loop
 
-    # --- effects (event loop) -------------------------------------------------------------------------------
-
     def record(self, effect: fx.ServerEffect) -> None:
-        """Update the counters for an event that the state machine emits. Must be called for every event, in order."""
-        match effect:
-            case fx.StreamRejected(_, error):
-                self._last_rejection = error_label(type(error).__name__)
-            case fx.MemberLeft(departure):
-                # If the worker was rejected, the `StreamRejected` effect with the error came just before.
-                self._detect_round_restart()
-                if self._round is not None and departure.slot in self._round.slots:
-                    if departure.reason is LeaveReason.REJECTED:
-                        self._departed[departure.slot] = ("rejected", self._last_rejection)
-                    else:
-                        self._departed[departure.slot] = ("missed", departure.reason.value)
-            case fx.RunStarted():
-                self._track_open_round()
-            case fx.RoundCommitted():
-                self._rounds.labels(effect.plan.kind.name.lower()).inc()
-                self._round_seconds.observe(effect.duration_s)
-                self._count_contributions(effect)
-                self._track_open_round()
-            case _:
-                pass
-
-    def _track_open_round(self) -> None:
-        self._round = None if self._service is None else self._service.machine.current_round
-        self._departed.clear()
-
-    def _detect_round_restart(self) -> None:
-        """Reset the per-round state if the open round was restarted because all its workers left."""
-        current = None if self._service is None else self._service.machine.current_round
-        tracked = self._round
-        if current is None or tracked is None:
-            return
-        if current is not tracked and current.plan.round == tracked.plan.round:
-            self._track_open_round()
-
-    def _count_contributions(self, committed: fx.RoundCommitted) -> None:
-        """Count, for each worker of a committed round, whether its update was included, partial, missed or rejected."""
-        members = [] if self._service is None else list(self._service.machine.members.by_peer.values())
-        late = {
-            member.slot for member in members if member.stats.rounds_missed > self._rounds_missed.get(member.peer, 0)
-        }
-        self._rounds_missed = {
-            member.peer: member.stats.rounds_missed for member in members if member.stats.rounds_missed
-        }
-        complete = set(committed.included)
-        partial = {slot for bitmap in committed.bitmaps for slot in decode_bitmap(bitmap)} - complete
-        for member in members:
-            if member.slot in complete:
-                self._overlap_steps.observe(member.stats.overlap_steps)
-        self._contributions.labels("included", COMPLETE).inc(len(complete))
-        departed = self._departed.keys() - complete - late
-        if len(complete | late) == committed.members:
-            departed = set()  # These workers left before the round was restarted.
-        for slot in (late | departed) - complete:
-            outcome, reason = ("missed", REASON_LATE) if slot in late else self._departed[slot]
-            if slot in partial:
-                if outcome == "rejected":
-                    reason = LeaveReason.REJECTED.value
-                outcome = "partial"
-            self._contributions.labels(outcome, reason).inc()
-
-    # --- scrapes (HTTP thread) ------------------------------------------------------------------------------
+        """Count a committed round, and ignore all other effects. Runs on the event loop."""
+        if isinstance(effect, fx.RoundCommitted):
+            self._rounds.labels(effect.plan.kind.name.lower()).inc()
+            self._round_seconds.observe(effect.duration_s)
+            self._included.inc(len(effect.included))
+            self._incomplete.inc(effect.members - len(effect.included))
 
     def describe(self) -> Iterable[Metric]:
         return self._families()
@@ -217,8 +135,7 @@ class ServerMetrics(Collector):
         return result.result(SCRAPE_TIMEOUT_S)
 
     def _families(self) -> list[Metric]:
-        self._detect_round_restart()
-        counted = (self._rounds, self._round_seconds, self._contributions, self._overlap_steps)
+        counted = (self._rounds, self._round_seconds, self._contributions)
         families = [family for metric in counted for family in metric.collect()]
         status = RunStatus(elapsed_s=0.0) if self._service is None else self._service.current_status()
         return [

@@ -39,7 +39,6 @@ from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.initial_model import InitialModelFile
-from loscar_server.progress_log import log_progress
 from loscar_server.resume import StartState, load_start_state
 from loscar_server.service import ParameterService
 
@@ -221,8 +220,7 @@ class ServerProcess:
         monitor = asyncio.create_task(
             self.service.admission.monitor_connections(bound_port), name="monitor connections"
         )
-        progress = asyncio.create_task(log_progress(self.service.current_status), name="progress log")
-        self._tasks = [self._timer_task, monitor, progress]
+        self._tasks = [self._timer_task, monitor]
         if self._saver is not None:
             self._tasks.append(asyncio.create_task(self._saver.run(), name="checkpoints"))
         self.address = format_address(host, bound_port)

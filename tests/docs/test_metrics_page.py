@@ -12,7 +12,7 @@ from loscar.metrics import WorkerMetrics
 from loscar_cli.log_format import EXTRA_FIELDS, JsonFormatter
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
-from loscar_server.metrics import REASONS_BY_OUTCOME, ServerMetrics, _metric_name
+from loscar_server.metrics import ServerMetrics, _metric_name
 
 PAGE = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \|(.*?)\|(.+)\|$", re.MULTILINE)
@@ -74,11 +74,6 @@ def test_mentioned_metrics_and_labels_exist() -> None:
             labels = set(re.findall(r"(\w+)!?=", selector))
             base = re.sub(r"_(bucket|count|sum)$", "", name)
             assert labels <= set((kinds.get(name) or kinds[base])[1]), query
-
-
-def test_contribution_outcomes_match_the_code() -> None:
-    section = PAGE.partition("### Contribution outcomes")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(REASONS_BY_OUTCOME)
 
 
 def test_log_fields_match_the_code() -> None:

@@ -135,7 +135,6 @@ def test_server_round_metrics_match_the_event_log(scraped_run: ScrapedRun) -> No
     assert metrics.total("loscar_server_contributions_total") == sum(e["n"] for e in rounds)
     complete = sum(len(set.intersection(*map(set, e["buckets"]))) for e in rounds)
     assert metrics.total("loscar_server_contributions_total", outcome="included") == complete
-    assert metrics.value("loscar_server_overlap_steps_count") == complete
 
 
 def test_server_metrics_during_training(scraped_run: ScrapedRun) -> None:

@@ -198,7 +198,7 @@ MEMBERS = 'loscar_server_members{state="active",service="server"}'
 OPEN, DEADLINE = (
     f'loscar_server_{name}{{service="server"}}' for name in ("round_open_seconds", "max_deadline_seconds")
 )
-REJECTED = 'loscar_server_contributions_total{outcome="rejected",reason="norm",service="server"}'
+REJECTED = 'loscar_server_departures_total{reason="rejected",service="server"}'
 
 
 @pytest.mark.parametrize(
@@ -210,13 +210,12 @@ REJECTED = 'loscar_server_contributions_total{outcome="rejected",reason="norm",s
         pytest.param({RUNNING: "1x10", UP: "1x10 0x30"}, "LoscarServerGone", id="the server does not respond"),
         pytest.param({RUNNING: "1x40", UP: "1x40", MEMBERS: "3x10 2x30"}, "LoscarWorkerMissing", id="a worker is lost"),
         pytest.param({OPEN: "60x40", DEADLINE: "2x40", UP: "1x40"}, "LoscarRunStalled", id="the run stalls"),
-        pytest.param({REJECTED: "0x20 0+1x20", UP: "1x40"}, "LoscarContributionsRejected", id="rejected"),
+        pytest.param({REJECTED: "0x20 0+1x20", UP: "1x40"}, "LoscarWorkerRejected", id="rejected"),
     ],
 )
 def test_alerts(series: dict[str, str], fires: str, tmp_path: Path) -> None:
     """Each series has one sample per minute, and the alerts are evaluated after 30 minutes."""
-    labels = 'service="server"' + (',reason="norm"' if REJECTED in series else "")
-    alert = {"labels": f'ALERTS{{alertname="{fires}",alertstate="firing",{labels}}}', "value": 1}
+    alert = {"labels": f'ALERTS{{alertname="{fires}",alertstate="firing",service="server"}}', "value": 1}
     case = {
         "interval": "1m",
         "input_series": [{"series": name, "values": values} for name, values in series.items()],

@@ -131,13 +131,10 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
     from loscar_proto.rpc.admin_client import AdminClient
 
     async def query_status() -> str:
-        client = AdminClient(address, security)
-        try:
+        async with AdminClient(address, security) as client:
             started = time.perf_counter()
             reply = await client.status()
             elapsed_s = time.perf_counter() - started
-        finally:
-            await client.close()
         if reply.protocol_version != PROTOCOL_VERSION:
             text = f"{address} uses protocol {reply.protocol_version}, but this client uses {PROTOCOL_VERSION}"
             raise VersionMismatchError(text)

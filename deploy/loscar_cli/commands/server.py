@@ -52,6 +52,7 @@ def run(args: Namespace) -> int:
         from threadpoolctl import threadpool_limits
 
         from loscar_cli.monitor.dashboard.app import open_dashboard
+        from loscar_cli.monitor.progress_log import log_progress
         from loscar_cli.monitor.prometheus import open_metrics_endpoint
         from loscar_cli.run_dir.server_writer import ServerRunWriter
         from loscar_cli.run_dir.writer import RunDirectory
@@ -106,7 +107,10 @@ def run(args: Namespace) -> int:
         elif args.output is not None:
             run_writer = ServerRunWriter(args)
 
+        tasks = []  # The event loop references tasks only weakly. It cancels them when it ends.
+
         def on_ready(process: ServerProcess) -> None:
+            tasks.append(asyncio.create_task(log_progress(process.service.current_status), name="progress log"))
             if run_writer is not None:
                 run_writer.start(process.service)
             info = {"listening": process.address, "run_id": process.run_id.hex()}

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import ArgumentParser, Namespace
+from contextlib import closing
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
-from loscar_core.errors import ConfigError
+from loscar_cli.strict_json import print_json_text
+from loscar_core.errors import ConfigError, ConnectError
 from loscar_core.options import DEFAULT_SERVER
+
+if TYPE_CHECKING:
+    from loscar_proto.rpc.admin_client import AdminClient
+
+REFRESH_S = 1.0
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -25,25 +34,71 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    from loscar_cli.monitor.status_printer import show_status
     from loscar_cli.monitor.trackers import check_trackers
+    from loscar_proto.rpc.address import parse_server
+    from loscar_proto.rpc.admin_client import AdminClient
     from loscar_proto.system import event_loops
 
     if not args.watch and (args.report_to or args.output is not None):
         raise ConfigError("--report-to and --output need --watch: they record the status over time")
     if args.output is not None and not args.report_to:
         raise ConfigError("--output is for the files of --report-to: give one")
-    trackers = args.report_to or ()
-    check_trackers(trackers)
-    security = options.read_client_security(args)
-    return event_loops.run(
-        show_status(
-            args.server,
-            security,
-            as_json=args.json,
-            watch=args.watch,
-            verbose=args.verbose,
-            tracker_names=trackers,
-            output=args.output,
-        )
-    )
+    check_trackers(args.report_to or ())
+
+    async def show() -> None:
+        async with AdminClient(parse_server(args.server, "--server"), options.read_client_security(args)) as client:
+            await (_watch if args.watch else _print_once)(client, args)
+
+    event_loops.run(show())
+    return 0
+
+
+async def _print_once(client: AdminClient, args: Namespace) -> None:
+    from loscar_cli.monitor.display import StatusDisplay
+    from loscar_cli.monitor.status_text import format_notes
+    from loscar_proto.convert.status_json import to_json
+
+    status = await client.status()
+    if args.json:
+        print_json_text(to_json(status))
+        return
+    display = StatusDisplay(sys.stdout, verbose=args.verbose)
+    display.print_table(status)
+    for line in format_notes(status):
+        display.print(line)
+
+
+async def _watch(client: AdminClient, args: Namespace) -> None:
+    """Display the status and pass it to the experiment trackers until the run finishes."""
+    import asyncio
+
+    from loscar_cli.monitor.display import StatusDisplay
+    from loscar_cli.monitor.status_text import format_lost_progress
+    from loscar_cli.monitor.trackers import open_trackers
+    from loscar_cli.run_dir.writer import RUNS_DIR
+    from loscar_proto.convert.status_json import to_json
+
+    status = await client.status()
+    short_id = status.run_id[:8]
+    with (
+        closing(open_trackers(args.report_to or (), args.output or RUNS_DIR / short_id, short_id)) as trackers,
+        StatusDisplay(sys.stdout, quiet=args.json, verbose=args.verbose) as display,
+    ):
+        trackers.settings(status.config)
+        while True:
+            if args.json:
+                print_json_text(to_json(status))
+            display.show(status)
+            if status.elapsed_s >= 0:
+                trackers.record(status)
+            if status.phase == "finished":
+                break
+            await asyncio.sleep(REFRESH_S)
+            try:
+                status = await client.status()
+            except ConnectError as error:
+                last_state = f"the run was {status.phase} at round {status.round} a moment ago"
+                text = f"the server stopped responding ({last_state}): {error}"
+                raise ConnectError(text).with_hint(error.hint) from None
+    for line in format_lost_progress(status):
+        display.print(line)

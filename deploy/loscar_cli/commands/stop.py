@@ -20,11 +20,8 @@ def run(args: Namespace) -> int:
     from loscar_proto.system import event_loops
 
     async def stop() -> None:
-        client = AdminClient(server, options.read_client_security(args))
-        try:
+        async with AdminClient(server, options.read_client_security(args)) as client:
             await client.stop("loscar stop")
-        finally:
-            await client.close()
 
     server = parse_server(args.server, "--server")
     event_loops.run(stop())

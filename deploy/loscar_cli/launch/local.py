@@ -17,7 +17,7 @@ from typing import Any
 
 from loscar._runner.config import WorkerOptions
 from loscar_cli.launch.processes import ChildProcess, ChildProcesses
-from loscar_cli.monitor.progress_table import ProgressDisplay
+from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
 from loscar_cli.options import to_settings
 from loscar_cli.run_dir.saved_model import evaluate_model
@@ -133,7 +133,7 @@ class RunRecorder:
     def __init__(
         self,
         run_dir: RunDirectory,
-        progress: ProgressDisplay,
+        progress: StatusDisplay,
         trackers: ExperimentTrackerGroup,
         target_loss: float | None,
     ) -> None:
@@ -170,7 +170,7 @@ class LocalRun:
         self,
         plan: LocalRunConfig,
         run_dir: RunDirectory,
-        progress: ProgressDisplay,
+        progress: StatusDisplay,
         trackers: ExperimentTrackerGroup | None = None,
     ) -> None:
         self._plan = plan
@@ -302,7 +302,7 @@ class LocalRun:
                 # The workers have already left, so show the members of the previous status.
                 status = replace(status, members=self._last_status.members)
             self._last_status = status
-            self._progress.show(status, last=finished)
+            self._progress.show(status)
             if finished or status.elapsed_s - recorded_s >= METRICS_EVERY_S:
                 recorded_s = status.elapsed_s
                 self.recorder.record_status(status)
@@ -415,7 +415,7 @@ def execute_run(plan: LocalRunConfig, *, quiet: bool = False) -> dict[str, Any]:
     args = plan.args
     run_dir = RunDirectory(args.output)
     run_dir.write_options(args)
-    progress = ProgressDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout), quiet=quiet)
+    progress = StatusDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout), quiet=quiet)
     trackers = open_trackers(args.report_to or (), run_dir.path, run_dir.path.resolve().name)
     trackers.settings(run_dir.options())
     run = LocalRun(plan, run_dir, progress, trackers)

@@ -1,4 +1,4 @@
-"""Formats status fields as text for the web dashboard and the terminal."""
+"""Formats status fields as text for the web dashboard, the terminal and the server's log."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.status import MemberStatus, RunStatus, combine_step_rates, is_fraction
+from loscar_core.server.missing_final_updates import describe_missing_final_update
+from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, is_fraction
 from loscar_core.units import format_bytes, format_duration
 
 NO_VALUE = "–"
@@ -117,6 +118,53 @@ def format_details(status: RunStatus) -> dict[str, str]:
     }
 
 
+def format_progress(status: RunStatus) -> str:
+    """Format a run's progress as one line. Values that are unknown, such as an unreported loss, are omitted."""
+    if status.elapsed_s < 0:
+        required = "" if status.min_workers is None else f" of {status.min_workers}"
+        return f"{status.phase}: {len(status.members)}{required} workers connected"
+    parts = [f"{format_duration(status.elapsed_s)} elapsed"]
+    if status.progress is not None:
+        parts.append(f"{status.progress:.0%} done")
+    if status.eta_s is not None:
+        parts.append(f"{format_duration(status.eta_s)} left")
+    if (loss := mean_loss(status)) is not None:
+        parts.append(f"loss {loss:.4f}")
+    if (steps_per_second := _total_steps_per_second(status)) is not None:
+        parts.append(f"{steps_per_second:.1f} steps/s")
+    if status.phase != "finished":
+        parts.append("1 worker" if len(status.members) == 1 else f"{len(status.members)} workers")
+    parts.append(f"round {status.round}")
+    return f"progress: {', '.join(parts)}"
+
+
+def describe_departure(departure: DepartureStatus) -> str:
+    """Return why a worker left, followed by the details unless they only repeat the reason."""
+    reason = DEPARTURE_REASONS.get(departure.reason, departure.reason)
+    return reason if departure.detail in reason else f"{reason} ({departure.detail})"
+
+
+def format_lost_progress(status: RunStatus) -> list[str]:
+    """Return one line for each worker whose last progress is missing from the final model."""
+    return [describe_missing_final_update(name, reason) for name, reason in status.lost_progress.items()]
+
+
+def format_notes(status: RunStatus) -> list[str]:
+    """Return lines about lost progress, pending all-reduces, absent workers and rejected calls."""
+    lines = format_lost_progress(status)
+    for pending in status.all_reduces:
+        lines.append(f"all-reduce {pending.label}: {pending.offered} tensors, waiting for {pending.missing} more")
+    present = {member.name for member in status.members}
+    last_departures = {departure.name: departure for departure in status.departures if departure.name not in present}
+    for departure in last_departures.values():
+        lines.append(f"{departure.name} left {format_duration(departure.ago_s)} ago: {describe_departure(departure)}")
+    for rejection in status.rejections:
+        peer = " ".join(filter(None, (rejection.name, rejection.address))) or "others"
+        when = f"{rejection.count} ×, last {format_duration(rejection.ago_s)} ago"
+        lines.append(f"rejected {peer} {when}: {rejection.kind}: {rejection.detail}")
+    return lines
+
+
 def _format_worker_counts(status: RunStatus) -> str:
     states = Counter(member.state for member in status.members)
     text = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
@@ -134,7 +182,9 @@ def _total_steps_per_second(status: RunStatus) -> float | None:
         and not member.done
         and upload_state(member, status.heartbeat_s) != "silent"
     ]
-    return combine_step_rates(status, rates) if rates else None
+    if not rates:
+        return None
+    return max(rates) if status.config.get("split_work") else sum(rates)  # Workers that split work take the same steps.
 
 
 def mean_loss(status: RunStatus) -> float | None:

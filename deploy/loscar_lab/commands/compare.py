@@ -69,7 +69,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from loscar_cli.monitor.progress_table import make_console
+    from loscar_cli.monitor.display import make_console
     from loscar_lab.compare import comparison
     from loscar_lab.compare.table import ComparisonProgress, print_tables
 

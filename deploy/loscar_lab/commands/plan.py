@@ -63,7 +63,7 @@ def read_scenario(args: Namespace) -> ClusterScenario:
 
 def run(args: Namespace) -> int:
     require_package("torch", "lab")
-    from loscar_cli.monitor.progress_table import make_console
+    from loscar_cli.monitor.display import make_console
     from loscar_lab.plan.estimate_output import CommandOptions, plan_to_json, print_plan
     from loscar_lab.plan.run_estimator import estimate_run
     from loscar_proto.rpc.address import parse_address

@@ -12,7 +12,7 @@ from rich.status import Status
 from rich.table import Table
 from typing_extensions import Self
 
-from loscar_cli.monitor.progress_table import make_console
+from loscar_cli.monitor.display import make_console
 from loscar_lab.compare.comparison import DIVERGED, ComparisonCase, ComparisonRow
 from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 

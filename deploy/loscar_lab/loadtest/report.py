@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import takewhile
 from typing import Any
 
-from loscar_cli.monitor.progress_table import make_console
+from loscar_cli.monitor.display import make_console
 from loscar_core.units import format_duration, write_duration
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.runner import SAMPLE_INTERVAL_S, LoadTest

@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc
 import numpy as np
+from typing_extensions import Self
 
 from loscar_core.errors import ConnectError, MalformedMessageError, ModelUnavailableError, RejectedError
 from loscar_core.protocol.global_model_replica import Floats
@@ -205,6 +206,12 @@ class AdminClient:
             raise ConnectError(f"no message from the server for {timeout_s:.0f} s") from None
         finally:
             call.cancel()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     async def close(self) -> None:
         """Close the connection. A further call opens a new one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from loscar_cli.launch.local import LocalRun
-from loscar_cli.monitor.progress_table import ProgressDisplay
+from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConnectError, DataMissingError, DivergedError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
@@ -22,7 +23,9 @@ def watch(directory: Path, replies: list[RunStatus], exit_codes: dict[int, list[
     `exit_codes[i]` holds the exit codes that the workers have before reply `i`.
     """
     workers = [SimpleNamespace(name=f"w{i}", returncode=None, last_error=lambda: "last error") for i in (0, 1)]
-    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunDirectory(directory), ProgressDisplay(quiet=True))  # type: ignore[arg-type]
+    run: Any = LocalRun(
+        SimpleNamespace(target_loss=None), RunDirectory(directory), StatusDisplay(io.StringIO(), quiet=True)
+    )  # type: ignore[arg-type]
     run._server, run._workers = SimpleNamespace(name="server", returncode=None), workers
     num_polls = 0
 
@@ -79,7 +82,9 @@ def test_run_continues_when_worker_fails_right_after_start(tmp_path: Path) -> No
 
 def test_connect_error_is_attributed_to_server_death(tmp_path: Path) -> None:
     """The server's death is reported even if it is noticed after the failed call. Otherwise the original error is."""
-    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunDirectory(tmp_path), ProgressDisplay(quiet=True))  # type: ignore[arg-type]
+    run: Any = LocalRun(
+        SimpleNamespace(target_loss=None), RunDirectory(tmp_path), StatusDisplay(io.StringIO(), quiet=True)
+    )  # type: ignore[arg-type]
     unreachable = ConnectError("nothing listens there")
     server = SimpleNamespace(name="server", returncode=None, last_error=lambda: "last error")
 

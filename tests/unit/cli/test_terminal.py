@@ -6,7 +6,9 @@ import asyncio
 import io
 import re
 import signal
+from collections.abc import Sequence
 from dataclasses import fields, replace
+from types import SimpleNamespace
 
 import pytest
 from paths import HARNESS
@@ -15,6 +17,7 @@ from pseudo_terminal import Terminal
 from rich.console import Console
 
 from loscar_cli import stdio  # noqa: F401  # registers "ascii_fallback"
+from loscar_cli.monitor import display
 from loscar_cli.monitor.dashboard.history import (
     MAX_CURVE_POINTS,
     MAX_EVENTS,
@@ -23,10 +26,8 @@ from loscar_cli.monitor.dashboard.history import (
     TIMELINE_SAMPLES,
     StatusHistory,
 )
-from loscar_cli.monitor.progress_table import status_table
-from loscar_cli.monitor.status_printer import _print_details
-from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS, format_summary
-from loscar_cli.monitor.terminal import LEGEND, render_state
+from loscar_cli.monitor.display import StatusDisplay
+from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS, format_notes, format_summary
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
@@ -38,7 +39,6 @@ MEMBER = MemberStatus(
     name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, latency_s=0.5, local_steps=4,
     overlap_steps=2, upload_state="pending", stream=1, device="cpu",
 )  # fmt: skip
-UPLOAD_STATES = ["none", "pending", "arriving", "complete"]
 
 
 def status_at(
@@ -52,14 +52,6 @@ def status_at(
     )  # fmt: skip
 
 
-def render(history: StatusHistory, width: int = 160, height: int | None = None, *, verbose: bool = True) -> str:
-    """Return the terminal view of `history` as plain text."""
-    console = Console(width=width, force_terminal=False, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    with console.file:
-        console.print(render_state(history.since(0), width, height, verbose=verbose))
-    return console.export_text()
-
-
 # --- the history --------------------------------------------------------------------------------------------
 
 
@@ -70,6 +62,8 @@ def test_segments_hold_idle_fraction_between_two_reports() -> None:
             status_at(second, replace(MEMBER, elapsed_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second
         )
     assert history.since(0)["traces"]["w0"]["segments"] == [[4, 1.0, 3.0, 0.25, 3]]
+    activity = "computing 75%, waiting 25% · 3 merged in 1 min · contribution pending"
+    assert history.since(0)["members"][0]["activity"] == activity
     assert history.since(4)["traces"]["w0"]["segments"] == []
     assert history.since(10**9)["traces"] == history.since(0)["traces"], (
         "a page from another process must get everything"
@@ -138,58 +132,67 @@ def test_members_above_limit_are_counted_as_hidden() -> None:
 # --- the terminal -------------------------------------------------------------------------------------------
 
 
-def test_status_lists_each_absent_worker_once(capsys: pytest.CaptureFixture[str]) -> None:
+def show_on_terminal(
+    monkeypatch: pytest.MonkeyPatch, statuses: Sequence[RunStatus], width: int, height: int, *, verbose: bool = False
+) -> list[str]:
+    """Show one status per second, and return the lines of the last live view."""
+    console = Console(file=io.StringIO(), force_terminal=True, width=width, height=height)
+    monkeypatch.setattr(display, "make_console", lambda _: console)
+    view = StatusDisplay(io.StringIO(), verbose=verbose)
+    for status in statuses:
+        monkeypatch.setattr(display, "time", SimpleNamespace(monotonic=lambda at=status.elapsed_s: at))
+        view.show(status)
+    lines = console.render_lines(view._live.get_renderable(), pad=False)
+    return ["".join(segment.text for segment in line) for line in lines]
+
+
+def test_notes_list_each_absent_worker_once() -> None:
     back, lost = replace(MEMBER, name="back"), DepartureStatus(name="lost", reason="stream-closed", ago_s=40.0)
     failed = DepartureStatus(name="failed", reason="failed", detail="no disk", ago_s=5.0)
     departures = replace(lost, name="back"), lost, replace(lost, ago_s=20.0), failed
-    _print_details(Console(width=200), status_at(1, back, departures=departures))
-    assert capsys.readouterr().out.splitlines() == [
+    assert format_notes(replace(status_at(1, back, departures=departures), lost_progress={"w0": "it left"})) == [
+        "the final model lacks the last progress of worker w0: it left",
         "lost left 20 s ago: the connection broke, or the process died; it may come back",
         "failed left 5 s ago: it reported an error (no disk)",
     ]
 
 
-@pytest.fixture
-def history() -> StatusHistory:
-    """Ten seconds of history with two workers, one of which leaves."""
-    history = StatusHistory(clock=lambda: 0.0)
-    for second in range(10):
-        w0 = replace(
-            MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, elapsed_s=second + 1.0,
-            idle_fraction=0.225, rtt_s=0.0123, merged_round=second, upload_state=UPLOAD_STATES[second % 4],
-        )  # fmt: skip
-        w1 = replace(w0, stream=2, name="[w1]", slot=1)
-        left = DepartureStatus(name="[w1]", slot=1, reason="stream-closed", detail="reset by peer", ago_s=second - 7.5)
-        history.add(
-            status_at(second, w0, w1) if second < 8 else status_at(second, w0, departures=(left,)), 100.0 + second
-        )
-    return history
-
-
-def test_ascii_fallback_covers_all_characters(history: StatusHistory) -> None:
-    plain = render(history, 80).encode("ascii", "ascii_fallback").decode().partition("\nw0 ")[2]
-    assert "?" not in plain
-    assert max(map(len, plain.splitlines())) <= 80
-    assert "1...8 computing, - waiting;" in plain
-
-
-def test_default_view_shows_summary_without_protocol_details(history: StatusHistory) -> None:
+def test_default_view_shows_summary_without_protocol_details(monkeypatch: pytest.MonkeyPatch) -> None:
     fast = replace(MEMBER, device="A100-SXM4-80GB", steps=12_000, steps_per_second=30.0, work_fraction=0.75, loss=0.5)
-    slow = replace(MEMBER, name="w2", stream=3, steps=4000, steps_per_second=10.0, work_fraction=0.25, loss=1.5)
-    history.add(status_at(10, fast, slow), 110.0)
-    lines = [" ".join(line.split()) for line in render(history, 80, 24, verbose=False).splitlines()]
-    assert lines[:3] == [
+    slow = replace(MEMBER, name="[w2]", stream=3, steps=4000, steps_per_second=10.0, work_fraction=0.25, loss=1.5)
+    lines = show_on_terminal(monkeypatch, [status_at(9, fast), status_at(10, fast, slow)], 80, 24)
+    assert [" ".join(line.split()) for line in lines if "━" not in line] == [
         "run mine phase running workers 2 active",
         "progress 50.0% time left 10 s run time 10 s",
         "loss 1 total steps/s 40 traffic 3.0 MB/s",
-    ]
-    assert lines[4:7] == [
         "worker state device steps steps/s work loss idle",
         "w0 active A100-SXM4-80GB 12,000 30 75.0% 0.5 0.0%",
-        "w2 active cpu 4,000 10 25.0% 1.5 0.0%",
+        "[w2] active cpu 4,000 10 25.0% 1.5 0.0%",
     ]
-    assert lines[7] == "0 ms ago: w2 joined"
-    assert LEGEND not in lines
+
+
+def test_pipe_gets_new_events_and_periodic_progress_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier = DepartureStatus(name="earlier", reason="left", ago_s=30.0)
+    crash = DepartureStatus(name="w1", reason="stream-closed")
+    w0, w1 = replace(MEMBER, joined_ago_s=60.0), replace(MEMBER, name="w1", stream=2)
+    statuses = [status_at(0, w0, departures=(earlier,)), status_at(1, w0, w1, departures=(earlier,))]
+    statuses += [status_at(second, w0, departures=(earlier, crash)) for second in range(2, 7)]
+    departures = earlier, crash, DepartureStatus(name="w0", reason="finished")
+    statuses.append(replace(status_at(7, departures=departures), phase="finished", progress=1.0, eta_s=None))
+    output = io.StringIO()
+    with StatusDisplay(output) as view:
+        for status in statuses:
+            monkeypatch.setattr(display, "time", SimpleNamespace(monotonic=lambda at=status.elapsed_s: at))
+            view.show(status)
+    assert output.getvalue().splitlines() == [
+        "the run is running",
+        "progress: 0 ms elapsed, 0% done, 20 s left, 1 worker, round 0",
+        "w1 joined",
+        f"w1 left: stream-closed, {DEPARTURE_REASONS[LeaveReason.STREAM_CLOSED]}",
+        "progress: 5 s elapsed, 25% done, 15 s left, 1 worker, round 5",
+        "the run is finished",
+        "progress: 7 s elapsed, 100% done, round 7",
+    ]
 
 
 def test_total_step_rate_excludes_silent_and_draining_workers() -> None:
@@ -198,57 +201,26 @@ def test_total_step_rate_excludes_silent_and_draining_workers() -> None:
     assert format_summary(status)["total steps/s"] == "12,000"
 
 
-def test_lost_progress_is_shown_by_default(history: StatusHistory) -> None:
-    history.add(replace(status_at(10), phase="finished", lost_progress={"w0": "it left"}), 110.0)
-    assert "the final model lacks the last progress of worker w0: it left" in render(history, verbose=False)
-
-
-def test_verbose_view_shows_every_dashboard_section(history: StatusHistory) -> None:
-    text = re.sub(r"\s+", " ", render(history))
-    assert "run mine phase running workers 1 active progress 45.0% time left 11 s run time 9 s loss 0.2" in text
-    assert "traffic 3.0 MB/s round 9 term 1" in text
-    assert "to workers 9.0 MB rounds/s 1 " in text
-    assert "━━━" in text
-    assert "computing 75%, waiting 25% · 9 merged in 1 min · contribution pending" in text
-    assert re.sub(r"\s+", " ", LEGEND) in text
-    assert re.search(r"loss 2 [▁-█]{10} 0\.2", text)
-    assert "w0 active cpu 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
-    assert re.search(r"traffic 2\.0 MB/s in [▁-█]+, 1\.0 MB/s out [▁-█]+", text)
-    assert (
-        f"1.5 s ago: [w1] left: stream-closed, {DEPARTURE_REASONS[LeaveReason.STREAM_CLOSED]} (reset by peer)" in text
-    )
-    assert "9 s ago: w0 joined" in text
-
-
-def test_timeline_has_one_character_per_second(history: StatusHistory) -> None:
-    lines = render(history).splitlines()
-    [upper] = [i for i, line in enumerate(lines) if re.match(r"w0 +▆{9} computing", line)]
-    assert ".+# .+# ." in lines[upper + 1], "the last nine samples cycle through the upload states"
-
-
 @pytest.mark.parametrize("verbose", [False, True])
-@pytest.mark.parametrize("workers", [1, 8, 40])
+@pytest.mark.parametrize("workers", [1, 8, 60])
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
-def test_view_fits_terminal_size(history: StatusHistory, workers: int, width: int, height: int, verbose: bool) -> None:
-    """Departures and traffic stay visible with any number of workers."""
-    members = [replace(MEMBER, stream=10 + i, name=f"worker-{i}", slot=i) for i in range(workers)]
-    departures = (DepartureStatus(name="[w1]", reason="stream-closed"), DepartureStatus(name="worker-0", reason="left"))
-    history.add(status_at(10, *members, departures=departures[:1]), 110.0)
-    history.add(status_at(11, *members[1:], departures=departures), 111.0)
-    lines = render(history, width, height, verbose=verbose).rstrip("\n").splitlines()
-    assert len(lines) <= height
-    assert max(map(len, lines)) <= width
-    assert any("traffic " in line for line in lines)
-    assert any("worker-0 left: left" in line for line in lines)
-    if workers > 1:
-        assert any(line.startswith("worker-1 ") and "active" in line for line in lines)
+def test_view_fits_terminal_and_counts_hidden_workers(
+    monkeypatch: pytest.MonkeyPatch, workers: int, width: int, height: int, verbose: bool
+) -> None:
+    members = [replace(MEMBER, stream=i, name=f"worker-{i}", slot=i) for i in range(workers)]
+    lines = show_on_terminal(monkeypatch, [status_at(1), status_at(2, *members)], width, height, verbose=verbose)
+    assert len(lines) < height
+    assert "?" not in "".join(line for line in lines if "━" not in line).encode("ascii", "ascii_fallback").decode()
+    shown = {line.split()[0] for line in lines if line.startswith("worker-")}
+    hidden = re.fullmatch(r"(\d+) more workers are not shown", lines[-1])
+    assert shown
+    assert len(shown) + (int(hidden[1]) if hidden else 0) == workers
 
 
-def test_narrow_table_drops_last_columns_unless_verbose() -> None:
+def test_narrow_table_drops_last_columns_unless_verbose(monkeypatch: pytest.MonkeyPatch) -> None:
     def headings(width: int, *, verbose: bool) -> str:
-        console = Console(width=width, record=True, file=io.StringIO())
-        console.print(status_table(status_at(1, MEMBER), width, verbose=verbose))
-        return " ".join(line for line in console.export_text().splitlines() if line.startswith("worker "))
+        lines = show_on_terminal(monkeypatch, [status_at(1, MEMBER)], width, 50, verbose=verbose)
+        return " ".join(line for line in lines if line.startswith("worker "))
 
     assert headings(45, verbose=False).split() == ["worker", "state", "device", "steps", "steps/s", "work"]
     for width in (80, 250):
@@ -293,10 +265,9 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
     workers = [processes.loscar(*WORKER, "--server", server.address, "--name", n, cwd=HARNESS) for n in names]
     plain = processes.loscar("status", "--server", server.address, "--watch")
     with Terminal("status", "--server", server.address, "--watch", "--verbose", columns=160, lines=50) as terminal:
-        terminal.read_until(r"computing \d+%, waiting \d+%")
         terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")
         workers[1].signal(signal.SIGKILL)
-        terminal.read_until(r"ago: w1 left: stream-closed, the connection broke")
+        terminal.read_until(r"w1 left: stream-closed, the connection broke")
         plain.wait_for_output("w1 left: stream-closed, the connection broke")
         wait_until(lambda: len(status_of(server.address).members) == 1, "the server has noticed the crash")
         asyncio.run(_stop(server.address))
@@ -305,5 +276,5 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
     assert plain.wait() == 0
     assert "the run is finished: enough" in plain.out
     assert "\x1b" not in plain.out
-    assert re.search(r"^ +\d+\.\d s  round \d+  loss ", plain.out, re.MULTILINE)
+    assert re.search(r"^progress: .* elapsed, 100% done, .*round \d+$", plain.out, re.MULTILINE)
     assert workers[0].wait() == 0

@@ -23,7 +23,7 @@ from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerR
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_server.metrics import ERROR_LABELS, REASONS_BY_OUTCOME, ServerMetrics
+from loscar_server.metrics import ERROR_LABELS, ServerMetrics
 from loscar_server.service import ParameterService
 
 
@@ -57,10 +57,10 @@ class MeteredServer(ScriptedServer):
             running.join()
         return Scrape(text_string_to_metric_families(text))
 
-    def contributions(self) -> dict[tuple[str, str], float]:
-        """Return the nonzero contribution counts by (outcome, reason)."""
+    def contributions(self) -> dict[str, float]:
+        """Return the nonzero contribution counts by outcome."""
         metrics = self.scrape().nonzero("loscar_server_contributions_total")
-        return {(dict(labels)["outcome"], dict(labels)["reason"]): count for labels, count in metrics.items()}
+        return {dict(labels)["outcome"]: count for labels, count in metrics.items()}
 
 
 @contextlib.contextmanager
@@ -91,14 +91,7 @@ def test_every_contribution_has_exactly_one_outcome() -> None:
         server.tick(opened + 100)  # Worker 9 has sent nothing.
         assert server.round == 1
         [committed] = server.logged(fx.RoundCommitted)
-        assert server.contributions() == {
-            ("included", "complete"): 4,
-            ("partial", "late"): 1,
-            ("partial", "stream-closed"): 1,
-            ("rejected", "NonFiniteError"): 1,
-            ("missed", "failed"): 1,
-            ("missed", "late"): 1,
-        }
+        assert server.contributions() == {"included": 4, "incomplete": 5}
         assert sum(server.contributions().values()) == committed.members == 9
         metrics = server.scrape()
         assert metrics.value("loscar_server_round_seconds_count") == 1
@@ -106,28 +99,12 @@ def test_every_contribution_has_exactly_one_outcome() -> None:
         assert metrics.value("loscar_server_round_seconds_bucket", le="60.0") == 0
         assert metrics.value("loscar_server_round_seconds_bucket", le="120.0") == 1
         assert metrics.value("loscar_server_rounds_total", kind="train") == 1
-        assert metrics.value("loscar_server_overlap_steps_count") == 3, "worker 4 had left before the commit"
         # The next round expects three workers and adds no outcomes for the previous round.
         for peer in (1, 2, 3):
             server.contribute(peer)
         assert server.round == 2
-        assert server.contributions()["included", "complete"] == 7
+        assert server.contributions()["included"] == 7
         assert sum(server.contributions().values()) == 12
-
-
-def test_worker_that_is_late_twice_is_counted_twice() -> None:
-    with metered_server(limits={"round_timeout_s": 100.0}) as server:
-        server.start(1, 2, 3)
-        for misses in (1, 2):
-            server.contribute(1)
-            server.contribute(2)
-            server.tick(server.now + 100)
-            assert server.contributions()["missed", "late"] == misses
-            server.ready(3)
-            server.contribute(3)  # This round opened without worker 3, which counts again from the next one.
-            server.contribute(1)
-            server.contribute(2)
-        assert server.contributions() == {("missed", "late"): 2, ("included", "complete"): 8}
 
 
 def test_reopened_round_counts_only_its_new_members() -> None:
@@ -146,21 +123,7 @@ def test_reopened_round_counts_only_its_new_members() -> None:
         server.contribute(3)
         server.send(4, Leave(LeaveReason.LEFT))
         assert server.round == 1
-        assert server.contributions() == {("included", "complete"): 1, ("missed", "left"): 1}
-
-
-def test_contributions_are_partial_if_all_workers_leave_after_one_bucket() -> None:
-    with metered_server() as server:
-        server.start(1, 2)
-        for peer in (1, 2):
-            server.send(peer, server.contribution(bucket=0))
-        server.drop(1)
-        server.send(2, server.contribution(bucket=1, checksum=0))
-        server.hello(3)
-        server.drained(3)
-        server.ready(3)
-        assert server.round == 1
-        assert server.contributions() == {("partial", "stream-closed"): 1, ("partial", "rejected"): 1}
+        assert server.contributions() == {"included": 1, "incomplete": 1}
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -203,22 +166,7 @@ def test_outcomes_add_up_under_random_events(seed: int) -> None:
         rounds = server.logged(fx.RoundCommitted)
         assert len(rounds) > 10
         assert sum(counts.values()) == sum(r.members for r in rounds)
-        assert counts["included", "complete"] == sum(len(r.included) for r in rounds)
-        assert len(counts) > 3
-
-
-def test_overlap_steps_histogram_uses_reported_values() -> None:
-    with metered_server() as server:
-        server.start(1, 2)
-        for peer, overlap in ((1, 0), (2, 7)):
-            server.send(peer, server.contribution(bucket=0, overlap_steps=overlap))
-            server.send(peer, server.contribution(bucket=1))
-        metrics = server.scrape()
-        assert metrics.value("loscar_server_overlap_steps_count") == 2
-        assert metrics.value("loscar_server_overlap_steps_sum") == 7
-        assert metrics.value("loscar_server_overlap_steps_bucket", le="0.0") == 1
-        assert metrics.value("loscar_server_overlap_steps_bucket", le="5.0") == 1
-        assert metrics.value("loscar_server_overlap_steps_bucket", le="10.0") == 2
+        assert counts["included"] == sum(len(r.included) for r in rounds)
 
 
 # --- the run and its members --------------------------------------------------------------------------------
@@ -312,12 +260,6 @@ def test_number_of_series_does_not_depend_on_peers() -> None:
 def test_labels_come_from_fixed_lists() -> None:
     with metered_server() as server:
         metrics = server.scrape()
-    pairs = {
-        (dict(labels)["outcome"], dict(labels)["reason"])
-        for name, labels in metrics.series
-        if name == "loscar_server_contributions_total"
-    }
-    assert pairs == {(outcome, reason) for outcome, reasons in REASONS_BY_OUTCOME.items() for reason in reasons}
     kinds = {dict(labels)["kind"] for name, labels in metrics.series if name == "loscar_server_rejections_total"}
     assert kinds == set(ERROR_LABELS)
     left = {dict(labels)["reason"] for name, labels in metrics.series if name == "loscar_server_departures_total"}

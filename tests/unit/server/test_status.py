@@ -6,11 +6,10 @@ import io
 from dataclasses import fields
 
 import pytest
-from rich.console import Console
 from scripted_server import ScriptedServer
 
 from loscar_cli.monitor.dashboard.history import StatusHistory
-from loscar_cli.monitor.progress_table import status_table
+from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import status_scalars
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerReport
@@ -61,9 +60,9 @@ def test_field_with_heading_appears_in_every_view() -> None:
     member = MemberStatus(name="w0", state="active")
     status = RunStatus(phase="running", progress=0.5, eta_s=1.0, elapsed_s=1.0, members=(member,))
     scalars = status_scalars(status)
-    console = Console(width=400, record=True, file=io.StringIO())
-    console.print(status_table(status, 400, verbose=True))
-    text = console.export_text()
+    output = io.StringIO()
+    StatusDisplay(output, verbose=True).print_table(status)
+    text = output.getvalue()
     history = StatusHistory()
     history.add(status, 0.0)
     page = history.since(0)

@@ -1,4 +1,4 @@
-"""Keeps a bounded history of a run's statuses for the dashboard and `loscar status --watch`.
+"""Keeps a bounded history of a run's statuses for the dashboard and the terminal.
 
 Each status is one numbered sample. Every point, segment and event stores its sample number, so that a browser can
 request only new data. Times are seconds since the first sample, so an earlier join or departure has a negative time.
@@ -18,18 +18,18 @@ from typing import Any
 
 from loscar_cli.monitor.status_text import (
     COLUMNS,
-    DEPARTURE_REASONS,
     NUM_SUMMARY_COLUMNS,
     UPLOAD_STATE_LABELS,
+    describe_departure,
     format_details,
     format_field,
+    format_lost_progress,
     format_member_cells,
     format_summary,
     mean_loss,
     upload_state,
 )
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus
 from loscar_core.units import format_bytes, format_duration
 
@@ -152,8 +152,7 @@ class StatusHistory:
             sum(status.departure_counts.values()) - sum(previous.departure_counts.values()), len(status.departures)
         )
         for departure in status.departures[len(status.departures) - num_new :]:
-            detail = f" ({departure.detail})" if departure.detail else ""
-            text = f"{departure.name} left: {departure.reason}, {DEPARTURE_REASONS.get(departure.reason, '')}{detail}"
+            text = f"{departure.name} left: {departure.reason}, {describe_departure(departure)}"
             expected = departure.reason in (LeaveReason.FINISHED, LeaveReason.LEFT)
             self._add_event(departure.ago_s, "left", departure.name, text, reason=departure.reason, expected=expected)
         present = {member.name: member.stream for member in status.members[:MAX_MEMBERS]}
@@ -207,9 +206,7 @@ class StatusHistory:
             "heartbeat": format_duration(status.heartbeat_s),
             "summary": self._format_summary(rates),
             "details": self._format_details(rates),
-            "lost_progress": [
-                describe_missing_final_update(name, reason) for name, reason in status.lost_progress.items()
-            ],
+            "lost_progress": format_lost_progress(status),
             "connection_help": self._connection_help,
             "columns": list(COLUMNS.values()),
             "num_summary_columns": NUM_SUMMARY_COLUMNS,
