@@ -96,7 +96,7 @@ nav:
       - GPUs, mixed precision and DDP: guides/gpus.md
       - Connect machines: guides/networking.md
       - Monitor a run: guides/monitoring.md
-      - Checkpoint, resume and fail over: guides/checkpoints.md
+      - Checkpoint and resume: guides/checkpoints.md
       - Export the model: guides/export.md
       - Tune communication: guides/tuning.md
       - Deploy with Docker Compose: guides/docker-compose.md

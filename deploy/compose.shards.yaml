@@ -1,6 +1,5 @@
 # Overlay for compose.yaml that shards the model over two servers. Each server has its own volume and averages half of
-# the coordinates. Both wait for LOSCAR_WORKERS workers, which must be the total over all worker services. This overlay
-# cannot be combined with compose.standby.yaml.
+# the coordinates. Both wait for LOSCAR_WORKERS workers, which must be the total over all worker services.
 
 x-shard: &shard
   image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
@@ -33,7 +32,6 @@ x-shard: &shard
 x-worker: &worker
   environment:
     LOSCAR_SERVERS: server:50051;shard:50051
-    LOSCAR_OVERLAY_SHARDS: "yes"
 
 services:
   server:

@@ -23,7 +23,7 @@ import numpy as np
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 MAX_CHUNK_SIZE = 1 << 18  # Limits the values in a message of a snapshot.
-RECONNECT_REASONS = {"server-stopped", "stepped-down", "no-quorum", "lease-expired", "stream-closed"}
+RECONNECT_REASONS = {"server-stopped", "stepped-down", "lease-expired", "stream-closed"}
 RETRIABLE = {"RejectedError", "RoundMismatchError"}
 INPUTS = 64
 LAYOUT = pb.Layout(

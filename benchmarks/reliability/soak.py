@@ -88,7 +88,7 @@ class Worker:
 
     async def run(self, address: str) -> None:
         """Join and depart until the run finishes."""
-        options = ConnectionOptions((address,), connect_timeout_s=600.0)
+        options = ConnectionOptions(address, connect_timeout_s=600.0)
         while not self._soak.finished:
             if self._engine is None:
                 self._engine = self._new_engine()

@@ -28,30 +28,20 @@ worker) shift ;;
 *) exec loscar "$@" ;;
 esac
 
-# Compose merges any set of files, but this combination would start servers that no worker can reach.
-if [ -n "${LOSCAR_OVERLAY_SHARDS:-}" ] && [ -n "${LOSCAR_OVERLAY_STANDBY:-}" ]; then
-    echo "loscar: compose.shards.yaml and compose.standby.yaml cannot be combined" >&2
-    exit 3
-fi
-
 name=${LOSCAR_NAME:-$(loscar-name || hostname)}
 servers=${LOSCAR_SERVERS:-}
 if [ -n "${LOSCAR_LINK:-}" ] && [ -n "$servers" ]; then
     linked=
     port=50061
-    for shard in $(echo "$servers" | tr ';' ' '); do
-        addresses=
-        for server in $(echo "$shard" | tr , ' '); do
-            pipe=/tmp/link-$port
-            rm -f "$pipe"
-            mkfifo "$pipe"
-            loscar link "$LOSCAR_LINK" --listen "127.0.0.1:$port" --to "$server" >"$pipe" &
-            # The emulator prints one line once it is listening. If it exits instead, exit with its status.
-            read -r _ <"$pipe" || wait $!
-            addresses=${addresses:+$addresses,}127.0.0.1:$port
-            port=$((port + 1))
-        done
-        linked=${linked:+$linked;}$addresses
+    for server in $(echo "$servers" | tr ';' ' '); do
+        pipe=/tmp/link-$port
+        rm -f "$pipe"
+        mkfifo "$pipe"
+        loscar link "$LOSCAR_LINK" --listen "127.0.0.1:$port" --to "$server" >"$pipe" &
+        # The emulator prints one line once it is listening. If it exits instead, exit with its status.
+        read -r _ <"$pipe" || wait $!
+        linked=${linked:+$linked;}127.0.0.1:$port
+        port=$((port + 1))
     done
     servers=$linked
 fi

@@ -331,7 +331,7 @@ def add_server_security(parser: ArgumentParser) -> None:
 
 
 def add_server_address(parser: ArgumentParser) -> None:
-    """Declare `--server` in the syntax that workers accept, including shards and alternative addresses."""
+    """Declare `--server` in the syntax that workers accept, including shards."""
     from loscar._runner.config import WorkerOptions
 
     add_dataclass_options(parser, WorkerOptions, "server")

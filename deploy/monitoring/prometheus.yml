@@ -11,7 +11,7 @@ rule_files:
 scrape_configs:
   - job_name: loscar-server
     dns_sd_configs:
-      - names: [server, standby, shard]
+      - names: [server, shard]
         type: A
         port: 9500
         refresh_interval: 5s

@@ -51,20 +51,17 @@ class LeaveReason(StrEnum):
     """The server is shutting down before the run's end."""
     STEPPED_DOWN = "stepped-down"
     """The server learned of a later term, or of a conflicting replica of its run."""
-    NO_QUORUM = "no-quorum"
-    """The server lost its quorum, so the worker should try its other server addresses."""
 
 
 RECONNECT_REASONS = frozenset(
     (
         LeaveReason.SERVER_STOPPED,
         LeaveReason.STEPPED_DOWN,
-        LeaveReason.NO_QUORUM,
         LeaveReason.LEASE_EXPIRED,
         LeaveReason.STREAM_CLOSED,
     )
 )
-"""The reasons after which a worker reconnects, to the same server or to another one."""
+"""The reasons after which a worker reconnects."""
 
 
 class SnapshotKind(IntEnum):
@@ -125,8 +122,6 @@ class Hello:
         digest: Chained checksum of the anchor.
         term_history: Which term committed which of the anchor's rounds.
         recent_rounds: The last rounds that the worker committed, oldest first.
-        other_servers: Whether the worker knows several addresses, so that the run may continue elsewhere.
-        further_address: Whether this server is not the worker's first address. No run starts on such a server.
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
         partial_snapshot: The snapshot transfer that was interrupted when the last stream broke, if any.
         shard: The shard that the worker expects this server to be.
@@ -136,8 +131,6 @@ class Hello:
         config: The run's configuration as the worker knows it; None if it has no replica.
         elapsed_s: Run time in seconds as the worker knows it.
         inclusion: The last update that the global model includes from each process of this worker.
-        probed_position: Position of the run at the worker's other addresses, or (0, 0) if none of them hosts it. None
-            if an address did not reply, or if this process has not probed them yet.
         uses_receipts: Whether both sides of the stream send `Receipt` messages.
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
         was_cut: Whether the worker's previous stream to this server broke, and this is its next attempt. The server
@@ -157,8 +150,6 @@ class Hello:
     digest: int = 0
     term_history: TermHistory = TermHistory()
     recent_rounds: tuple[HistoryEntry, ...] = ()
-    other_servers: bool = False
-    further_address: bool = False
     any_run: bool = False
     partial_snapshot: PartialSnapshot | None = None
     shard: Shard = Shard()
@@ -167,7 +158,6 @@ class Hello:
     config: RunConfig | None = None
     elapsed_s: float = 0.0
     inclusion: dict[bytes, InclusionEntry] = field(default_factory=dict)
-    probed_position: Position | None = None
     uses_receipts: bool = False
     is_bandwidth_limited: bool = False
     was_cut: bool = False

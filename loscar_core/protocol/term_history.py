@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loscar_core.errors import ConfigError, MalformedMessageError
+from loscar_core.errors import MalformedMessageError
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -24,14 +24,6 @@ class Position:
 
     def __str__(self) -> str:
         return f"{self.term}:{self.round}"
-
-
-def parse_position(text: str) -> Position:
-    """Parse a position written as `TERM:ROUND`. Raise ConfigError for any other text."""
-    term, _, round_ = text.partition(":")
-    if not (term.isdecimal() and round_.isdecimal()):
-        raise ConfigError(f"{text!r} is not a position: write it as the server's log does, such as 2:1543")
-    return Position(int(term), int(round_))
 
 
 @dataclass(frozen=True, slots=True)

@@ -162,7 +162,7 @@ class AllReducer:
         alive = {member.incarnation for member in members.values()} | self._reconnect_deadlines.keys()
         self._missed_calls = Counter({worker: count for worker, count in self._missed_calls.items() if worker in alive})
         is_returning = now < self._restart_deadline_s and len(members) < self._workers_before_restart
-        is_stable = self._machine.committed_position is not None and not is_returning
+        is_stable = self._machine.has_opened_round and not is_returning
         # Like a round, an all-reduce waits only for members that contribute (R11).
         active = {member.incarnation for member in members.values() if member.is_contributing}
         active -= {worker for worker, count in self._missed_calls.items() if count >= MAX_MISSED_CALLS}

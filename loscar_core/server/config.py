@@ -11,7 +11,6 @@ from loscar_core.errors import ConfigError
 from loscar_core.options import check_bounds, option
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.protocol.term_history import Position, parse_position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
@@ -41,8 +40,6 @@ class ServerLimits:
 
     Attributes:
         min_workers: Number of workers that round 1 waits for. If None, it opens `start_delay_s` after the last join.
-        minority: A term and round from which a minority of the workers may resume the run here, although they know
-            other servers. If the run also continues elsewhere, the progress of one of the two sides is lost.
         max_parameters: Size of the largest model that a worker can make this server allocate.
         heartbeat_s: Seconds between two heartbeats of a worker.
         deadline_latency_factor: How long a round waits for a worker, as a multiple of that worker's median latency.
@@ -72,13 +69,6 @@ class ServerLimits:
         "F",
         exclusive_minimum=1,
         parse=_parse_divergence_factor,
-    )
-    minority: Position | None = option(
-        None,
-        "continue from this state without a majority; may split the run",
-        "TERM:ROUND",
-        name="without_majority",
-        parse=parse_position,
     )
     max_workers: int = option(4096, "maximum number of workers", "N", minimum=1)
     max_parameters: int = 64 * 10**9

@@ -44,13 +44,11 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
 )
 from loscar_core.protocol.model_layout import require_same_layout, require_same_metadata
-from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.batch_comparison import warn_about_batches
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import MAX_LOGGED_CUTS, CallerIdentity, Member, OneTimeWarning
-from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
@@ -85,7 +83,6 @@ class ServerStateMachine(ServerState):
         """Enter recovery with a checkpoint as the fallback, or finish at once if the saved run had finished."""
         self.run_id, self.layout = saved.run_id, saved.layout
         self.terms = TermTracker(self.limits, saved.term)
-        self.quorum = Quorum(self.limits, self.terms)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
         self.micro_batches = MicroBatchScheduler(2 * self.limits.heartbeat_s, saved.next_micro_batch)
         self.enter_phase(ServerPhase.RECOVERING)
@@ -148,11 +145,9 @@ class ServerStateMachine(ServerState):
         )
 
     @property
-    def committed_position(self) -> Position | None:
-        """This server's term with the last committed round; None until the server has opened a round."""
-        if self.replica is None or self.phase not in (ServerPhase.RUNNING, ServerPhase.FINISHED):
-            return None
-        return Position(self.term, self.replica.position.round)
+    def has_opened_round(self) -> bool:
+        """Whether this server has the global model, and is past the start of the run."""
+        return self.replica is not None and self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED)
 
     @property
     def residual(self) -> Floats | None:
@@ -412,8 +407,6 @@ class ServerStateMachine(ServerState):
         if self.handler.is_straggler_replica(hello):
             hello = hello.without_state()
         must_yield = self._must_yield_to(hello)
-        if self.phase is ServerPhase.WAITING:
-            self.quorum.check_may_start_new_run(hello, is_first=not self.members.by_peer)
         self._supersede(hello)
         if must_yield:
             self._recover()
@@ -431,7 +424,6 @@ class ServerStateMachine(ServerState):
         was_included = self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0
         if was_included or member.stats.last_contribution_s > 0:
             member.mark_contributing()
-        self.quorum.on_hello(hello)
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller, member.is_cut_often))
         if member.stats.num_cuts == MAX_LOGGED_CUTS:
             self.log(f"the stream of worker {member.name} is cut again and again; further cuts are not logged")
@@ -491,15 +483,10 @@ class ServerStateMachine(ServerState):
         """Reject a worker that knows a later term, and step down if that term is confirmed."""
         is_alone = not self.members.by_peer
         no_workers = is_alone and self.phase is not ServerPhase.FINISHED
-        has_other_servers = self.quorum.has_other_servers
-        reason = self.terms.stale_reason(
-            hello, self.replica, no_workers=no_workers, has_other_servers=has_other_servers
-        )
+        reason = self.terms.stale_reason(hello, self.replica, no_workers=no_workers)
         if reason is None:
             return
-        if is_alone and self.terms.confirm_later_term(
-            hello, self.replica, self.now, has_other_servers=has_other_servers
-        ):
+        if is_alone and self.terms.confirm_later_term(hello, self.replica, self.now):
             self.ending.shut_down(reason)
             self.effects.append(fx.SteppedDown(reason))
         raise RoundMismatchError(reason)
@@ -521,7 +508,6 @@ class ServerStateMachine(ServerState):
         self.log("workers hold a replica of this run; recovering it")
         abandoned = self.handler.abandon_replica()
         self.enter_phase(ServerPhase.RECOVERING)
-        self.quorum = Quorum(self.limits, self.terms, has_other_servers=self.quorum.has_other_servers)
         self._switch_handler(Recovery(self, is_recovering=True, abandoned=abandoned))
 
     def _stop(self, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""A worker's identity and its standing with the server: its slot, its readiness and the address that it connects to."""
+"""A worker's identity and its standing with the server: its slot and its readiness."""
 
 from __future__ import annotations
 
@@ -8,21 +8,6 @@ from loscar_core.protocol.messages import Ready, WorkerMessage
 from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.worker_identity import make_incarnation_id
-
-
-@dataclass(frozen=True, slots=True)
-class KnownServers:
-    """What the worker reports about the servers that it knows, so that a minority cannot split the run.
-
-    Attributes:
-        has_other_servers: Whether the worker knows several addresses, so that the run may be on another server.
-        is_fallback_address: Whether the current server is not at the first of these addresses.
-        probed_position: Term and round of the run on the other servers, if the worker probed them; otherwise None.
-    """
-
-    has_other_servers: bool = False
-    is_fallback_address: bool = False
-    probed_position: Position | None = None
 
 
 @dataclass(slots=True)

@@ -157,7 +157,7 @@ class RunProgress:
     def on_round_opened(self, server_term: int, elapsed_s: float, sync_interval_s: float) -> None:
         """Record the round's timing and enter the server's term.
 
-        A worker enters a term only when a round opens, because a server may start a term and never reach a quorum.
+        A worker enters a term only when a round opens, because a server may start a term and never use it.
         """
         if server_term > self.term:
             self.term = server_term

@@ -84,7 +84,7 @@ from loscar_core.worker.effects import (
     WorkerEffect,
 )
 from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
-from loscar_core.worker.membership import KnownServers, Membership
+from loscar_core.worker.membership import Membership
 from loscar_core.worker.reconcile_contributions import (
     PreviousProcessState,
     discard_local_progress,
@@ -157,7 +157,6 @@ class WorkerStateMachine:
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
         self._membership = Membership(name, incarnation, secret, shard, requested_slot=slot)
-        self._route = KnownServers()
         self._run = JoinedRun(run_id, finished_run_marker)
         self._progress = RunProgress()
         self._resend_from: tuple[int, ...] = ()
@@ -252,11 +251,6 @@ class WorkerStateMachine:
         return self._progress.global_round or self.anchor.position.round
 
     @property
-    def has_never_contributed(self) -> bool:
-        """Whether the global model includes no update from this process."""
-        return self.anchor.inclusion.entry_for(self.incarnation).round == 0
-
-    @property
     def run_finished(self) -> bool:
         """Whether the run has ended; its final model may still be arriving. Any thread may read it."""
         plan = self.plan
@@ -344,17 +338,6 @@ class WorkerStateMachine:
 
     # --- Connection -----------------------------------------------------------------------------------------
 
-    def set_addresses(self, *, has_other_servers: bool, is_fallback_address: bool) -> None:
-        """Set what the worker reports on connecting: whether it knows other servers, and whether this is a fallback."""
-        self._route = KnownServers(has_other_servers, is_fallback_address, self._route.probed_position)
-
-    def set_position_of_other_servers(self, position: Position | None) -> None:
-        """Set the run's term and round on the other servers, to report on connecting; None if they were not probed.
-
-        A worker that `has_never_contributed` must probe them before each stream.
-        """
-        self._route = replace(self._route, probed_position=position)
-
     def set_message_bytes(self, message_bytes: int) -> None:
         """Set the approximate size of the messages of future contributions, to adapt it to the bandwidth."""
         self._builder.set_message_bytes(message_bytes)
@@ -383,8 +366,6 @@ class WorkerStateMachine:
             digest=anchor.reported_digest,
             term_history=anchor.term_history,
             recent_rounds=anchor.history.last(NUM_RECENT_ROUNDS),
-            other_servers=self._route.has_other_servers,
-            further_address=self._route.is_fallback_address,
             any_run=self._may_switch_run,
             partial_snapshot=self.snapshot_receiver.partial_snapshot(),
             shard=self.shard,
@@ -393,7 +374,6 @@ class WorkerStateMachine:
             config=self.config if self.initialized else None,
             elapsed_s=max(0.0, self.elapsed_s),
             inclusion=anchor.inclusion.entries_for_worker(self.incarnation),
-            probed_position=self._route.probed_position,
             was_cut=was_cut,
         )
 

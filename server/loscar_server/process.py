@@ -89,9 +89,6 @@ def _make_machine(options: ServerOptions, start: StartState) -> ServerStateMachi
         limits = replace(limits, initial_model=InitialModelFile(options.init_from))
     elif options.init_from is not None:
         log.info("--init-from has no effect, since the run is resumed from its checkpoint")
-    if saved is not None and start.is_new_generation and limits.minority is None:
-        # The user chose this state, so a majority of its workers does not have to confirm it.
-        limits = replace(limits, minority=saved.replica.position)
     run_id = run_id_from_name(start.run_name) if start.run_name else os.urandom(16)
     return ServerStateMachine(replace(options.config, name=start.run_name), limits, run_id, time.monotonic(), saved)
 

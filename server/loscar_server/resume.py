@@ -21,12 +21,10 @@ class StartState:
     Attributes:
         run_name: Name of the run; empty if it has only an ID.
         saved: Checkpoint to resume from, or None.
-        is_new_generation: Whether the run was rolled back or extended, so that `saved` replaces the workers' models.
     """
 
     run_name: str
     saved: SavedState | None = None
-    is_new_generation: bool = False
 
 
 def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> StartState:
@@ -83,7 +81,7 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
             saved.finish_reason,
         )
     log.info("resuming run %s from its checkpoint at %s", saved.run_name, saved.replica.position)
-    return StartState(run_name or saved.config.name, saved, is_new_generation=restarted is not None)
+    return StartState(run_name or saved.config.name, saved)
 
 
 def _restart_if_requested(store: CheckpointStore, saved: SavedState, options: ServerOptions) -> SavedState | None:

@@ -28,7 +28,7 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.convert.fields import position_to_pb, sanitize_text
+from loscar_proto.convert.fields import sanitize_text
 from loscar_proto.convert.messages import batch_server_messages, decode_worker_message, encode_server_message
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.channel import SERVICE_NAME
@@ -342,12 +342,7 @@ class ParameterService:
     async def status(self, data: bytes, context: Context) -> pb.StatusReply:
         await self.admission.parse_request(pb.StatusRequest, data, context)
         self._last_status_call_s = self.clock()
-        running = self.machine.committed_position
-        return pb.StatusReply(
-            json=to_json(self.current_status()),
-            running=None if running is None else position_to_pb(running),
-            run_id=self.machine.run_id,
-        )
+        return pb.StatusReply(json=to_json(self.current_status()))
 
     def current_status(self) -> RunStatus:
         now = self.clock()

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from audited_workers import CONFIG, AuditedWorkers, SwitchableProxy, open_audited_workers
 from paths import HARNESS
-from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
+from processes import DEADLINE_S, Processes, Server, status_of
 from torch import nn
 
 import loscar
@@ -102,111 +102,32 @@ def test_stop_request_survives_a_server_crash(processes: Processes, crew: Audite
 
 
 @pytest.mark.slow
-def test_a_standby_takes_over_and_the_old_server_cannot_split_the_run(
-    processes: Processes, crew: AuditedWorkers
-) -> None:
-    """The first server stalls and the standby takes over.
-
-    The first server then wakes up. When the standby dies and the workers return, it steps down, and a third server
-    resumes the run.
-    """
-    flags = [*crew.server_flags, "--worker-timeout", "3s", "--recovery-timeout", "1s", "--start-delay", "300ms"]
-    first = processes.server(*flags, "--min-workers", "3")
-    standby = processes.server(*flags)
-    crew.join(dict.fromkeys(("w0", "w1", "w2"), f"{first.address},{standby.address}"))
-    crew.train_until(lambda: status_of(first.address).elapsed_s > 2, "the run is confirmed")
-    assert status_of(standby.address).phase == "waiting"
-    first.signal(signal.SIGSTOP)
-    crew.train_until(lambda: status_of(standby.address).phase == "running", "the standby takes over")
-    wait_for_rounds(crew, standby)
-    first.signal(signal.SIGCONT)
-    crew.train_until(lambda: not status_of(first.address).members, "the first server has no members")
-    assert {d.reason for d in status_of(first.address).departures} <= {"stream-closed", "lease-expired"}
-    wait_for_rounds(crew, standby)
-    assert len(status_of(standby.address).members) == 3
-    standby.signal(signal.SIGKILL)
-    standby.wait()
-    crew.train_until(lambda: first.popen.poll() is not None, "the first server steps down")
-    assert first.wait() == 19
-    assert "stepping down" in first.err
-    assert [e["term"] for e in events(crew, "stepped-down")] == [1]
-    third = processes.server(*flags, listen=standby.address)
-    crew.train_until(lambda: len(events(crew, "running")) == 3, "the third server takes over")
-    crew.train_until(lambda: len(status_of(third.address).members) == 3, "all workers join")
-    wait_for_rounds(crew, third)
-    assert [e["term"] for e in events(crew, "running")] == [1, 2, 3]
-    end_and_audit(crew, third)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("restarted", [("w0", "w1"), ("w0", "w1", "w2")], ids=len)
-def test_restarted_workers_find_the_run_at_the_standby(processes: Processes, restarted: tuple[str, ...]) -> None:
-    """The run moved while the first server was partitioned. The workers try that server and its stale state first."""
-    flags = [
-        "--run-name",
-        "moved",
-        "--min-workers",
-        "3",
-        "--density",
-        "0.25",
-        "--worker-timeout",
-        "5s",
-        "--recovery-timeout",
-        "5s",
-    ]
-    first, standby = processes.server(*flags), processes.server(*flags)
+def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: Processes, crew: AuditedWorkers) -> None:
+    """The workers' address moves to a replacement, back to the first server, which never stopped, and away again."""
+    flags = [*crew.server_flags, "--min-workers", "3", "--recovery-timeout", "1s", "--start-delay", "300ms"]
+    first, replacement = processes.server(*flags), processes.server(*flags)
     gate = SwitchableProxy(first.address)
-    try:
 
-        def start(name: str) -> Process:
-            servers = f"{gate.address},{standby.address}"
-            return processes.loscar("worker", "--server", servers, "--name", name, "--task", "digits")
-
-        workers = {name: start(name) for name in ("w0", "w1", "w2")}
-        wait_until(lambda: round_of(first) >= 3, "rounds at the first server")
+    def move_address_to(server: Server) -> None:
         gate.disable()
-        wait_until(lambda: status_of(standby.address).phase == "running", "the standby takes over")
-        left_at = round_of(first)
+        gate.target = server.address
         gate.enable()
-        for name in restarted:
-            workers[name].signal(signal.SIGKILL)
-            workers[name].wait()
-            workers[name] = start(name)
-        wait_until(lambda: len(status_of(standby.address).members) == 3, "all workers join the standby")
-        goal = round_of(standby) + 5
-        wait_until(lambda: round_of(standby) >= goal, "rounds advance")
-        assert round_of(first) == left_at
-        standby.end_run()
-        assert [worker.wait() for worker in workers.values()] == [0, 0, 0]
-    finally:
-        gate.close()
 
-
-@pytest.mark.slow
-def test_server_resumed_from_a_stale_checkpoint_does_not_split_the_run(
-    processes: Processes, crew: AuditedWorkers
-) -> None:
-    """The run is at the standby when one worker loses its connection and reaches the restarted first server."""
-    flags = [*crew.server_flags, "--recovery-timeout", "1s", "--start-delay", "300ms", "--resume", "--checkpoint-dir"]
-    first = processes.server(*flags, str(crew.directory / "a"))
-    standby = processes.server(*flags, str(crew.directory / "b"))
-    gate = SwitchableProxy(standby.address)
     try:
-        others = f"{first.address},{standby.address}"
-        crew.join({"w0": f"{first.address},{gate.address}", "w1": others, "w2": others})
-        wait_for_rounds(crew, first)
-        first.signal(signal.SIGKILL)
-        first.wait()
-        crew.train_until(lambda: len(events(crew, "running")) == 2, "the standby takes over")
-        wait_for_rounds(crew, standby)
-        again = processes.server(*flags, str(crew.directory / "a"), listen=first.address)
-        gate.disable()
-        gate.enable()
-        crew.train_until(lambda: "too few workers are connected" in again.err, "the worker is turned away")
-        crew.train_until(lambda: len(status_of(standby.address).members) == 3, "the worker returns to the standby")
-        wait_for_rounds(crew, standby)
+        crew.join(dict.fromkeys(("w0", "w1", "w2"), gate.address))
+        crew.train_until(lambda: status_of(first.address).elapsed_s > 2, "the run is confirmed")
+        move_address_to(replacement)
+        crew.train_until(lambda: all(s._engine.anchor.position.term == 2 for s in crew.sessions.values()), "term 2")
+        move_address_to(first)
+        crew.train_until(lambda: first.popen.poll() is not None, "the first server steps down")
+        assert first.wait() == 19
+        assert "stepping down" in first.err
+        assert [e["term"] for e in events(crew, "stepped-down")] == [1]
+        move_address_to(replacement)
+        crew.train_until(lambda: len(status_of(replacement.address).members) == 3, "all workers return")
+        wait_for_rounds(crew, replacement)
         assert [e["term"] for e in events(crew, "running")] == [1, 2]
-        end_and_audit(crew, standby)
+        end_and_audit(crew, replacement)
     finally:
         gate.close()
 
@@ -230,30 +151,6 @@ def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Process
         wait_for_rounds(crew, second)
         assert events(crew, "running")[-1]["recovered"], "the run restarted from the beginning"
         end_and_audit(crew, second)
-    finally:
-        gate.close()
-
-
-@pytest.mark.slow
-def test_single_partitioned_worker_does_not_move_the_run_to_the_standby(
-    processes: Processes, crew: AuditedWorkers
-) -> None:
-    """The standby waits for more workers, while the worker keeps training and returns once the partition heals."""
-    first = processes.server(*crew.server_flags, "--min-workers", "3")
-    standby = processes.server(*crew.server_flags, "--recovery-timeout", "1s")
-    gate = SwitchableProxy(first.address)
-    try:
-        crew.join({"w0": first.address, "w1": first.address, "w2": f"{gate.address},{standby.address}"})
-        wait_for_rounds(crew, first)
-        gate.disable()
-        crew.train_until(lambda: status_of(standby.address).phase == "recovering", "the worker reaches the standby")
-        wait_for_rounds(crew, first)
-        crew.train_until(lambda: "Waiting for more" in standby.err, "the standby waits")
-        gate.enable()
-        crew.train_until(lambda: len(status_of(first.address).members) == 3, "the worker returns")
-        wait_for_rounds(crew, first)
-        assert len(events(crew, "running")) == 1
-        end_and_audit(crew, first)
     finally:
         gate.close()
 

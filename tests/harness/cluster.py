@@ -185,12 +185,6 @@ class Cluster(InvariantChecker):
         self.server = self._new_server()
         return self.server
 
-    def add_standby(self) -> ServerStateMachine:
-        """Start a standby server next to the active one."""
-        server = self._new_server()
-        self.zombies.append(server)
-        return server
-
     def save(self) -> None:
         """Save a checkpoint of the server, keeping the newest three."""
         state = self.machine.replica

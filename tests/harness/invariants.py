@@ -65,8 +65,6 @@ class InvariantChecker:
     def __init__(self) -> None:
         self._observations: dict[ServerStateMachine, ServerObservations] = {}
         self._terms: dict[bytes, int] = {}
-        self._newest_term = 0
-        self._stale_commits: dict[ServerStateMachine, int] = {}
         self.durable_states: list[Node] = []
 
     @property
@@ -177,9 +175,7 @@ class InvariantChecker:
     # --- waiting --------------------------------------------------------------------------------------------
 
     def on_server_effect(self, server: ServerStateMachine, effect: fx.ServerEffect) -> None:
-        """After a commit, check that the run has not split and that no connected member is starved."""
-        if isinstance(effect, fx.RoundCommitted):
-            self.check_no_split_brain(server, effect.position.term)
+        """After a commit, check that no connected member is starved."""
         if not isinstance(effect, fx.RoundCommitted) or server is not self.server or server.replica is None:
             return
         missed = self._observations_of(server).missed
@@ -191,13 +187,6 @@ class InvariantChecker:
                 assert self.missed_rounds_limit is None or missed[peer] <= self.missed_rounds_limit, (
                     f"{member.name} starves"
                 )
-
-    def check_no_split_brain(self, server: ServerStateMachine, term: int) -> None:
-        """Check that, with two addresses, a superseded server commits at most the round that it had open."""
-        if term < self._newest_term and any(w.engine._route.has_other_servers for w in self.workers):
-            self._stale_commits[server] = self._stale_commits.get(server, 0) + 1
-            assert self._stale_commits[server] <= 1, f"the run is split: {server.replica and server.replica.position}"
-        self._newest_term = max(self._newest_term, term)
 
     def _observations_of(self, server: ServerStateMachine) -> ServerObservations:
         return self._observations.setdefault(server, ServerObservations())

@@ -19,12 +19,10 @@ from loscar_core.errors import RejectedError, RoundMismatchError, SupersededErro
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Commit, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.round_plan import ends_with_async_round
-from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
-from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.anchor import AnchorStatus
 from loscar_core.worker.state_machine import WorkerStateMachine
 
@@ -43,8 +41,6 @@ class RandomSchedule:
         crash: Probability that a worker crashes and is replaced, at most `crashes` times.
         kill_after_minority_commit: Kill the server only when a minority of the workers has received the last commit.
         zombies: A killed server may only be partitioned. It keeps running, and workers may reconnect to it.
-        standby: Add a standby server at a second address. Workers alternate between the addresses until they find
-            the run, and a killed server stays down for a while, so the run moves between the two.
         restarts: Probability that a majority of the workers crash and restart at once.
         corrupt_commit: Probability that a commit's digest is corrupted, which makes the worker request a snapshot.
         saves: Probability that the server writes a checkpoint. Its successor loads the newest readable one.
@@ -75,7 +71,6 @@ class RandomSchedule:
     crashes: int = 3
     kill_after_minority_commit: bool = False
     zombies: bool = False
-    standby: bool = False
     restarts: float = 0.0
     corrupt_commit: float = 0.0
     saves: float = 0.0
@@ -179,14 +174,7 @@ class _Schedule:
         self.cuts = self.kills = self.crashes = 0
         self.stopping = False
         self.absent_until: dict[SimWorker, float] = {}
-        self.addresses: list[ServerStateMachine | None] = [self.cluster.server]
-        self.dead: ServerStateMachine | None = None
-        self.reachable_at = 0.0
-        """Time at which the unreachable address becomes reachable again."""
-        self.attempts: dict[SimWorker, int] = {}
         self.leave_at: dict[SimWorker, float] = {}
-        if chaos.standby:
-            self.addresses.append(self.cluster.add_standby())
 
     def run(self) -> Cluster:
         cluster, chaos = self.cluster, self.chaos
@@ -239,7 +227,7 @@ class _Schedule:
             self._restart_majority()
         if chaos.saves and chance() < chaos.saves:  # Draw only if enabled, to keep other schedules stable.
             cluster.save()
-        if chance() < chaos.kill and self.kills < chaos.kills and None not in self.addresses and self._can_recover():
+        if chance() < chaos.kill and self.kills < chaos.kills and self._can_recover():
             self.kills += 1
             self._choose_reconnect_order()
             self._kill(zombie=chaos.zombies and self._round() > 0 and chance() < 0.5)
@@ -249,8 +237,6 @@ class _Schedule:
             cluster.apply_effects(cluster.machine, cluster.machine.request_stop("enough", cluster.now))
         if chaos.worker_requests_stop and (self.stop_requester is None or self.stop_requester.crashed):
             self._request_stop()
-        if chaos.standby:
-            self._failover()
         self._leave_idle_servers()
         for attacker in self.attackers:
             self._misbehave(attacker)
@@ -289,70 +275,20 @@ class _Schedule:
     def _kill(self, *, zombie: bool) -> None:
         cluster = self.cluster
         self._record_durable_state()
-        if not self.chaos.standby:
-            cluster.kill_server(zombie=zombie)
-            cluster.start_server()
-            return
-        dead = cluster.machine
-        index = self.addresses.index(dead)
-        if self.addresses[1 - index].replica is not None:  # type: ignore[union-attr]
-            self._replace(1 - index)
         cluster.kill_server(zombie=zombie)
-        self.dead, self.addresses[index] = dead if zombie else None, None
-        self.reachable_at = cluster.now + self.random.choice([0.0, 5.0, 20.0])
-        other = next(s for s in self.addresses if s is not None)
-        cluster.zombies.remove(other)
-        cluster.server = other
-
-    def _replace(self, index: int) -> None:
-        """Replace a stale server with a new standby process."""
-        stale = self.addresses[index]
-        assert stale is not None
-        for worker in self.cluster.workers:
-            if worker.stream is not None and worker.stream.server is stale:
-                self.cluster.cut(worker)
-        self.cluster.zombies.remove(stale)
-        self.addresses[index] = self.cluster.add_standby()
-
-    def _restart(self) -> None:
-        """Bring the unreachable address back, with either a new process or the partitioned server."""
-        cluster, unreachable = self.cluster, self.addresses.index(None)
-        if self.dead is None:
-            self.addresses[unreachable] = cluster.add_standby()
-        else:
-            self.addresses[unreachable] = self.dead  # It has kept running as a zombie.
-
-    def _failover(self) -> None:
-        """Bring back an unreachable server when due, and point `cluster.server` to the server that has the run."""
-        cluster = self.cluster
-        # A partitioned server returns once the workers have resumed without it. If no round was committed they never
-        # will, because a standby does not start a run.
-        resumed = cluster.machine.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED)
-        may_return = self.dead is None or resumed or all(w.engine.anchor.position.round == 0 for w in cluster.workers)
-        if None in self.addresses and cluster.now >= self.reachable_at and may_return:
-            self._restart()
-        for other in [s for s in self.addresses if s is not None and s is not cluster.server]:
-            ours = cluster.machine
-            on, off = ((s.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED), s.term) for s in (other, ours))
-            if on > off and on[0]:
-                cluster.zombies.remove(other)
-                cluster.zombies.append(ours)
-                cluster.server = other
+        cluster.start_server()
 
     def _leave_idle_servers(self) -> None:
-        """Disconnect workers that have waited too long at a server without a run, if another server exists."""
+        """Disconnect workers that have waited too long at a stale server."""
         cluster = self.cluster
         for worker in cluster.workers:
             stream = worker.stream
             if stream is None or worker.engine.plan is not None or worker.stopped:
                 self.leave_at.pop(worker, None)
                 continue
-            if not self.chaos.standby and stream.server is cluster.server:
+            if stream.server is cluster.server:
                 continue
-            first = stream.server is self.addresses[0]
-            until = self.leave_at.setdefault(
-                worker, cluster.now + self.random.uniform(0.5, 1.5) * (30 if first else 10)
-            )
+            until = self.leave_at.setdefault(worker, cluster.now + self.random.uniform(5, 15))
             if cluster.now >= until:
                 cluster.cut(worker, noticed=self.random.random() < 0.5)
 
@@ -444,22 +380,11 @@ class _Schedule:
         draw = self.random.random()
         now = self.cluster.now
         late = holders[-1:] if draw < 0.4 else holders[1:] if draw < 0.6 else []
-        self.absent_until = {w: now + self.random.uniform(0, 5 if self.chaos.standby else 15) for w in late}
+        self.absent_until = {w: now + self.random.uniform(0, 15) for w in late}
 
     def _reconnect(self, worker: SimWorker) -> None:
         """Reconnect a worker, sometimes to a stale server, which must reject a worker that has seen its successor."""
         cluster = self.cluster
-        if self.chaos.standby:
-            attempt = self.attempts[worker] = self.attempts.get(worker, -1) + 1
-            server = self.addresses[attempt % len(self.addresses)]
-            worker.engine.set_addresses(has_other_servers=True, is_fallback_address=server is not self.addresses[0])
-            other = self.addresses[(attempt + 1) % len(self.addresses)]
-            worker.engine.set_position_of_other_servers(
-                None if other is None else other.committed_position or Position()
-            )
-            if server is not None:
-                cluster.connect(worker, server)
-            return
         for zombie in cluster.zombies:
             if worker.last_server is cluster.machine and self.random.random() < 0.3:
                 expected, cluster.expected_errors = cluster.expected_errors, (RoundMismatchError,)
@@ -483,11 +408,6 @@ class _Schedule:
         present = [w for w in cluster.active() if w in live and w is not worker]
         if self.chaos.kill == 0:
             return not forever or len(present) > 0
-        if self.chaos.standby:
-            present = [w for w in present if w.stream is not None and w.stream.server is cluster.server]
-            state = cluster.machine.replica
-            if state is not None and len(live) - len(present) > state.members // 2:
-                return False
         return 2 * len(present) > len(live)
 
     def _replica_holders(self) -> list[SimWorker]:
@@ -523,7 +443,7 @@ class _Schedule:
         if (
             self.crashes
             and self.chaos.restarts
-            and any(w.engine.has_never_contributed for w in cluster.workers if not w.stopped)
+            and any(has_never_contributed(w) for w in cluster.workers if not w.stopped)
         ):
             return False  # Only the server knows the state of the crashed processes.
         holders = self._replica_holders()
@@ -544,6 +464,10 @@ class _Schedule:
         behind = [w for w in holders if w not in recent]
         few = all(w.engine.anchor.members // 2 + 1 > len(behind) for w in behind)
         return 2 * len(recent) > len(holders) and few
+
+
+def has_never_contributed(worker: SimWorker) -> bool:
+    return worker.engine.anchor.inclusion.entry_for(worker.engine.incarnation).round == 0
 
 
 def has_straggler_state(worker: SimWorker) -> bool:

@@ -19,11 +19,9 @@ from loscar_core.protocol.term_history import TermHistory
 from loscar_core.selection.selectors import as_indices
 from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
 from loscar_core.server.membership import member_table as server_members
-from loscar_core.server.membership import quorum as server_attendance
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import NameRegistry
-from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases import recovery as server_search
 from loscar_core.server.phases.recovery import Recovery
@@ -39,9 +37,6 @@ from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
 
 KILLS = RandomSchedule(cut=0.004, kill=0.0012, kills=6)
 MINORITY_COMMITS = RandomSchedule(cut=0.004, kill=0.05, kills=6, kill_after_minority_commit=True)
-RESTARTS = RandomSchedule(
-    workers=(2, 3), density=(0.5,), rounds=30, kill=0.002, kills=1, standby=True, zombies=True, restarts=0.001
-)
 CUTS = RandomSchedule(cut=0.008, cuts=20)
 
 
@@ -153,21 +148,6 @@ def ignore_roster(patch: pytest.MonkeyPatch) -> RandomSchedule:
     return RandomSchedule(crash=0.004, crashes=8, rounds=20)
 
 
-def no_quorum(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Continue without a quorum of the last round's members, although the workers know other servers."""
-    patch.setattr(Quorum, "has_quorum", lambda self, members: True)
-    patch.setattr(Quorum, "requires_majority", lambda self, position: False)
-    return RandomSchedule(
-        workers=(3, 4), rounds=30, cut=0.01, cuts=30, standby=True, limits={"recovery_timeout_s": 3.0}
-    )
-
-
-def vote_without_probing(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Let a restarted worker vote for its predecessor without having probed the other servers for the run."""
-    patch.setattr(server_attendance, "can_vote_for", lambda process, member, limit: True)
-    return RESTARTS
-
-
 ATTACKERS = RandomSchedule(cut=0.003, joiners=3, attackers=2, jumps=1e-9, limits={"round_timeout_s": 20.0})
 
 
@@ -271,7 +251,7 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule | LinkSchedule]] 
         contribute_again_after_reconnect,
         prune_immediately,
         ignore_roster,
-        no_quorum,
+        omit_async_updates_from_commit,
         no_name_ownership,
         wait_for_idle_members,
         no_donor_timeout,
@@ -280,8 +260,6 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule | LinkSchedule]] 
         delay_every_aggregate,
         forget_stop_request,
         no_start_timeout,
-        vote_without_probing,
-        omit_async_updates_from_commit,
         ignore_lost_residual,
     )
 }

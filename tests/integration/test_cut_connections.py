@@ -77,7 +77,7 @@ async def run_worker(address: str, seed: int, step: float = 1.0, **options: floa
     """Run a worker that adds `step` to every coordinate in each round, and return its engine after the run."""
     vector = np.random.default_rng(seed).integers(1 << 20, size=SIZE).astype(np.float32)
     engine = WorkerStateMachine(f"w{seed}", bytes([seed + 1]) * 16, make_layout(SIZE), vector, NO_BUFFERS, slot=seed)
-    connection = Connection(engine, ConnectionOptions((address,), **options), WorkerReport)  # type: ignore[arg-type]
+    connection = Connection(engine, ConnectionOptions(address, **options), WorkerReport)  # type: ignore[arg-type]
 
     def deliver(effects: Sequence[WorkerEffect]) -> None:
         for effect in effects:
@@ -134,7 +134,7 @@ def test_worker_gives_up_and_names_the_mtu_if_large_messages_never_arrive(direct
 def test_all_reduce_that_fits_into_no_stream_fails_after_its_timeout() -> None:
     async def main() -> None:
         async with serve(min_workers=1) as (_, port), cutting_relay(port, up=LIMIT) as address:
-            connection = Connection(make_engine("w", 8), ConnectionOptions((address,)), WorkerReport)
+            connection = Connection(make_engine("w", 8), ConnectionOptions(address), WorkerReport)
             call = AllReduce(AllReduceChunk(1, "large", SIZE, "float32", 0.5, 1), np.zeros(SIZE, np.float32))
             connection.start_all_reduce(call)
             running = asyncio.create_task(connection.run(lambda _: None))
@@ -338,7 +338,7 @@ class Counting(Connection):
             self.leave(LeaveReason.FINISHED)
         return await super()._connect(target)
 
-asyncio.run(Counting(make_engine("w", 8), ConnectionOptions(("127.0.0.1:1",)), WorkerReport).run(lambda _: None))
+asyncio.run(Counting(make_engine("w", 8), ConnectionOptions("127.0.0.1:1"), WorkerReport).run(lambda _: None))
 """
 
 

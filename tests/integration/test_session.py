@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import logging
 import pickle
@@ -21,20 +20,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from audited_workers import free_address
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from torch import Tensor, nn
 
 import loscar
 from loscar._sync import connection_runner
-from loscar._sync.blocking_calls import Participant
 from loscar._sync.communicator import Communicator
-from loscar._sync.connection import ConnectionOptions
-from loscar._sync.connection_runner import JoinRequest
-from loscar._sync.event_loop import get_shared_loop
-from loscar._sync.model_sync import SyncScheduleOverrides
-from loscar._sync.round_reporter import SessionHooks
-from loscar._sync.shards import ShardedClient
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -127,20 +118,15 @@ def test_object_that_holds_a_session_can_be_pickled_and_copied(
     assert make_copy(Callback(session, trainer.model)).session.finished
 
 
-def test_hello_reports_other_servers_after_set_address() -> None:
-    """Otherwise a server that lost its state could resume with a few workers while the rest train elsewhere (R9)."""
-    view, (first, second) = FlatModel(nn.Linear(2, 2)), (free_address(), free_address())
-    options = ConnectionOptions((first,), connect_timeout_s=0.2)
-    client = ShardedClient(view, JoinRequest("w", b"", bytes(16)), [options], SyncScheduleOverrides(), SessionHooks())
-    session = Session(view, Participant(client))
-    engine = session._engine
-    for servers, several in ((f"{first},{second}", True), (second, False)):
-        session.set_address(servers)
-        with pytest.raises(ConnectError):
-            asyncio.run_coroutine_threadsafe(
-                session._properties.primary_runner.connection.run(lambda _: None), get_shared_loop()
-            ).result(DEADLINE_S)
-        assert engine.make_hello().other_servers is several
+def test_worker_reconnects_to_the_address_that_was_set(processes: Processes) -> None:
+    first, second = (
+        processes.server("--run-name", "moved", "--min-workers", "1"),
+        processes.server("--run-name", "moved"),
+    )
+    with loscar.join(first.address, nn.Linear(2, 2)) as session:
+        session.set_address(second.address)
+        first.signal(signal.SIGKILL)
+        wait_until(lambda: status_of(second.address).members, "the worker joins the second server")
 
 
 def join(server: Server, trainer: Trainer, name: str = "w", **options: Any) -> Session:

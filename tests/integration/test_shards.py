@@ -332,7 +332,7 @@ def test_the_model_of_all_shards_is_fetched(processes: Processes, tmp_path: Path
     sessions["w0"].close()
     out = tmp_path / "model.safetensors"
     unreachable = "127.0.0.1:1"
-    text = f"{unreachable},{servers[0].address};{servers[1].address}"
+    text = addresses(servers)
     process = processes.loscar("fetch", "--server", text, "--output", str(out))
     assert process.wait() == 0, process.err
     fetched = load_file(out)

@@ -102,22 +102,6 @@ def test_server_steps_down_for_a_majority_or_a_persistent_member() -> None:
         assert len(server.logged(SteppedDown)) == 1
 
 
-def test_abandoned_server_with_standbys_steps_down_only_for_a_majority() -> None:
-    """The server cannot commit rounds, but stays up because restarted workers probe all addresses."""
-    server = server_after_rounds(3, 1, 2, 3, value=1.0)
-    server.machine.quorum.has_other_servers = True
-    server.tick(server.now + 100)
-    for peer in (1, 2, 3):
-        server.drop(peer)
-    report = replica_report(server) | {"position": Position(2, 9), "term": 2}
-    for peer in range(11, 15):
-        server.hello(peer, "w1", **report)
-        server.tick(server.now + 60)
-    assert server.logged(SteppedDown) == []
-    server.hello(20, "w2", **report)
-    assert len(server.logged(SteppedDown)) == 1
-
-
 def test_implausibly_high_term_is_rejected_before_the_run_starts() -> None:
     server = ScriptedServer()
     server.hello(9, "stranger", term=1 << 61)
@@ -227,7 +211,7 @@ def test_impossible_history_of_a_sole_worker_is_dropped() -> None:
     assert run.server.machine.phase is ServerPhase.RUNNING
 
 
-def test_straggler_replica_does_not_count_towards_the_recovery_quorum() -> None:
+def test_straggler_replica_does_not_count_towards_the_recovery_majority() -> None:
     """A worker that missed the last rounds returns first, together with a straggler.
 
     The straggler's replica is private and says nothing about the state of the run.

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from random_schedules import DEFAULTS, RandomSchedule
-from rules import ATTACKERS, MINORITY_COMMITS, RESTARTS, RULES, TRAINING_MUTATIONS
+from rules import ATTACKERS, MINORITY_COMMITS, RULES, TRAINING_MUTATIONS
 from small_sizes import SMALL
 from unstable_links import LinkSchedule
 
@@ -19,14 +19,9 @@ DEATHS = {
     "kills after rounds that few have heard of": MINORITY_COMMITS,
     "kills and crashes": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, kills=4),
     "stale servers": RandomSchedule(cut=0.004, kill=0.0012, kills=6, zombies=True),
-    "standby": RandomSchedule(cut=0.003, kill=0.001, kills=4, standby=True),
-    "stale servers and a standby": RandomSchedule(cut=0.003, kill=0.001, kills=4, standby=True, zombies=True),
-    "most workers are restarted": RandomSchedule(
-        cut=0.003, kill=0.001, kills=4, standby=True, zombies=True, restarts=0.002
-    ),
-    "most are restarted after a move": RESTARTS,
+    "most workers are restarted": RandomSchedule(cut=0.003, kill=0.001, kills=4, zombies=True, restarts=0.002),
     "resumed from disks": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, saves=0.003),
-    "disks at two addresses": RandomSchedule(cut=0.003, kill=0.001, kills=4, saves=0.003, standby=True, zombies=True),
+    "disks and stale servers": RandomSchedule(cut=0.003, kill=0.001, kills=4, saves=0.003, zombies=True),
     "replays": RandomSchedule(cut=0.004, kill=0.001, replays=0.01),
     "clock jumps": RandomSchedule(cut=0.002, kill=0.0005, jumps=0.001, deadlines=True),
     "deadlines and kills": RandomSchedule(cut=0.003, kill=0.001, deadlines=True, slow=True, backlog=2),

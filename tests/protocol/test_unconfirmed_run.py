@@ -11,7 +11,6 @@ from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Goodbye, LeaveReason, SnapshotKind, SnapshotRequest
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.effects import MemberLeft
 from loscar_core.server.phases.base import ServerPhase
 
 
@@ -45,7 +44,7 @@ def test_unconfirmed_run_is_recovered_if_the_original_worker_leaves_again() -> N
     assert server.last(19, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
 
 
-def test_workers_lost_from_the_unconfirmed_run_do_not_count_against_the_quorum() -> None:
+def test_workers_lost_from_the_unconfirmed_run_do_not_delay_the_recovery() -> None:
     """Two of the three new workers are lost. The three original workers still resume without waiting."""
     limits = ServerLimits(
         min_workers=3, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=60.0, start_delay_s=0.5
@@ -63,7 +62,6 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_count_against_the_quorum()
     for worker in run.workers[:2]:
         run.cut(worker)
     run.retried_errors, run.workers = (RejectedError,), old
-    run.events.clear()
     for _ in range(4):
         for worker in old:
             if worker.stream is None:
@@ -73,7 +71,6 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_count_against_the_quorum()
     assert run.machine.phase is ServerPhase.RUNNING
     assert [m.name for m in run.machine.members.active()] == ["w0", "w1", "w2"]
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 10)
-    assert LeaveReason.NO_QUORUM not in [e.departure.reason for e in run.events if isinstance(e, MemberLeft)]
 
 
 def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:

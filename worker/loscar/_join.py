@@ -6,10 +6,10 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from itertools import chain, count
+from itertools import count
 from numbers import Integral, Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -117,7 +117,7 @@ def _check_types(**arguments: tuple[object, Any]) -> None:
 
 
 def join(
-    servers: str | Sequence[str] | None,
+    servers: str | None,
     model: nn.Module,
     *,
     token: str | None = None,
@@ -148,9 +148,8 @@ def join(
     is closed. Move or cast the model before this call, never after it. The optimizer may be created before or after.
 
     Args:
-        servers: "HOST:PORT" or a join URL, as the server prints it. Fallback servers follow after commas or in a
-            sequence. If the model is split into shards, list their servers in order with semicolons: "a:1;b:1". None
-            reads the environment variable LOSCAR_JOIN.
+        servers: "HOST:PORT" or a join URL, as the server prints it. If the model is split into shards, list their
+            servers in order with semicolons: "a:1;b:1". None reads the environment variable LOSCAR_JOIN.
         model: The module whose trainable parameters are averaged.
         token: The run's access token. Defaults to the environment variable LOSCAR_TOKEN.
         name: Name of this worker, unique in the run. Defaults to the host name and process ID.
@@ -231,7 +230,7 @@ def join(
         Path(tls_ca) if tls_ca else None,
         insecure,
     )
-    for address in chain.from_iterable(addresses):
+    for address in addresses:
         check_client_security(address, security)
     if optimizer is not None:
         _check_optimizer(optimizer, model)
@@ -246,7 +245,8 @@ def join(
         incarnation = make_incarnation_id(secret, os.urandom(16))
         request = JoinRequest(worker_name, secret, incarnation, slot, run_id, seen_end_marker)
         options = [
-            ConnectionOptions(group, security, connect_timeout_s, server_timeout_s, bandwidth) for group in addresses
+            ConnectionOptions(address, security, connect_timeout_s, server_timeout_s, bandwidth)
+            for address in addresses
         ]
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()

@@ -391,7 +391,7 @@ class Session:
     # --- Controlling the run and leaving it -----------------------------------------------------------------
 
     def set_address(self, servers: str) -> None:
-        """Set the server addresses to use from the next reconnection on. The current connection stays open.
+        """Set the server address to use from the next reconnection on. The current connection stays open.
 
         Args:
             servers: Addresses or join URLs in the format that `loscar.join` accepts, for the same number of shards.
@@ -400,7 +400,7 @@ class Session:
             ConfigError: If an address is malformed.
 
         Example:
-            >>> session.set_address("primary.example.com:50051,standby.example.com:50051")
+            >>> session.set_address("replacement.example.com:50051")
         """
         if self._participant is not None:
             self._participant.client.set_address(servers)

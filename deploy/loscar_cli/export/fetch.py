@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError, ConnectError, ModelUnavailableError, ResourceError, RunMismatchError
+from loscar_core.errors import ConfigError, ResourceError, RunMismatchError
 from loscar_core.protocol.model_layout import Shard, concat_shard_layouts
 from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import model_file_bytes, save_model
@@ -24,8 +24,7 @@ async def fetch(
     """Download the global model of the last committed round, save it, and print a summary. Return the exit code.
 
     Args:
-        servers: Value of `--server`. Alternative addresses are tried in order. The models of several shards are
-            concatenated, each as of its own last round.
+        servers: Value of `--server`. The models of several shards are concatenated, each as of its own last round.
         security: Token and TLS settings of the client.
         output: File to replace atomically, or the directory to write with `config_from`.
         config_from: Directory or Hugging Face Hub model whose configuration is used to export for `from_pretrained`.
@@ -48,11 +47,11 @@ async def fetch(
             raise ConfigError(f"--output {output} is the --config-from directory: choose another one")
         save = partial(save_pretrained, source)
     _check_writable(output, is_directory=config_from is not None)
-    fetched = [await _fetch_shard(Shard(i, len(shards)), addresses, security) for i, addresses in enumerate(shards)]
+    fetched = [await _fetch_shard(Shard(i, len(shards)), address, security) for i, address in enumerate(shards)]
     status, first = fetched[0]
-    for (other, _), addresses in zip(fetched, shards, strict=True):
+    for (other, _), address in zip(fetched, shards, strict=True):
         if other.run_id != status.run_id:
-            raise RunMismatchError(f"{addresses[0]} serves run {other.run_name}, not {status.run_name}")
+            raise RunMismatchError(f"{address} serves run {other.run_name}, not {status.run_name}")
     if config_from is None and status.phase == "finished":
         save = partial(save_model, end_marker=status.end_marker)
     layout = concat_shard_layouts([model.layout for _, model in fetched])
@@ -70,23 +69,15 @@ async def fetch(
     return 0
 
 
-async def _fetch_shard(
-    shard: Shard, addresses: tuple[str, ...], security: ClientSecurity
-) -> tuple[RunStatus, FetchedModel]:
-    """Return the status and the model of one shard, from the first of its addresses that can provide them."""
-    for attempt, address in enumerate(addresses, start=1):
-        client = AdminClient(address, security)
-        try:
-            status = await client.status()
-            if (actual := status.config.get("shard")) != str(shard):
-                raise RunMismatchError(f"{address} is shard {actual} of its run, not {shard}")
-            return status, await client.fetch_model()
-        except (ConnectError, ModelUnavailableError):
-            if attempt == len(addresses):
-                raise
-        finally:
-            await client.close()
-    raise AssertionError("no address")
+async def _fetch_shard(shard: Shard, address: str, security: ClientSecurity) -> tuple[RunStatus, FetchedModel]:
+    client = AdminClient(address, security)
+    try:
+        status = await client.status()
+        if (actual := status.config.get("shard")) != str(shard):
+            raise RunMismatchError(f"{address} is shard {actual} of its run, not {shard}")
+        return status, await client.fetch_model()
+    finally:
+        await client.close()
 
 
 def _check_writable(output: Path, *, is_directory: bool) -> None:

@@ -26,7 +26,6 @@ DEPARTURE_REASONS: dict[str, str] = {
     LeaveReason.FAILED: "it reported an error",
     LeaveReason.SERVER_STOPPED: "the server is shutting down",
     LeaveReason.STEPPED_DOWN: "the run continues on another server: this server stepped down",
-    LeaveReason.NO_QUORUM: "most other workers were lost, so it was told to try its other server addresses",
 }
 """Explanation of each reason for a member's departure."""
 

@@ -99,7 +99,7 @@ class SyntheticWorker:
         self._pool = ArrayPool()
 
     async def run(self, address: str) -> None:
-        options = ConnectionOptions((address,), self._test.security)
+        options = ConnectionOptions(address, self._test.security)
         self._connection = Connection(self._engine, options, WorkerReport)
         running = asyncio.create_task(self._connection.run(self._deliver))
         done_event = asyncio.create_task(self._test.done_event.wait())

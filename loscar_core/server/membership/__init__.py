@@ -1,1 +1,1 @@
-"""The server's view of its members: states, leases, quorums and terms."""
+"""The server's view of its members: states, leases and terms."""

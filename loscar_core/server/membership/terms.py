@@ -58,43 +58,33 @@ class TermTracker:
         if reported > known + MAX_PLAUSIBLE_TERM_JUMP:
             raise RoundMismatchError(f"{hello.name} reports term {reported}, far beyond the latest known term {known}")
 
-    def stale_reason(
-        self, hello: Hello, state: GlobalModelReplica | None, *, no_workers: bool, has_other_servers: bool = False
-    ) -> str | None:
+    def stale_reason(self, hello: Hello, state: GlobalModelReplica | None, *, no_workers: bool) -> str | None:
         """Return why a worker's hello implies that this server is stale, or None if it does not.
 
         Args:
-            hello: The joining worker's hello.
-            state: This server's copy of the global model.
             no_workers: Whether the run is unfinished and has no connected worker.
-            has_other_servers: Whether workers know other server addresses. A later term then counts only if it has
-                opened rounds, because its server may never have reached a majority.
         """
         position = hello.position
         if position.term > self.current:
             return f"{hello.name} holds {position}; this server is in term {self.current}"
-        known_term = (hello.probed_position or position).term if has_other_servers else hello.term
-        if known_term > self.current and no_workers:
+        if hello.term > self.current and no_workers:
             # Another server has opened a term, perhaps without closing a round in it.
-            return f"{hello.name} knows of term {known_term}; this server is in term {self.current}"
+            return f"{hello.name} knows of term {hello.term}; this server is in term {self.current}"
         if state is not None and position.term == self.current and position.round > state.position.round:
             # Another process has used the same term number, since no worker can be ahead of its server.
             return f"{hello.name} holds {position} of another server; this server is at {state.position}"
         return None
 
-    def confirm_later_term(
-        self, hello: Hello, state: GlobalModelReplica | None, now: float, *, has_other_servers: bool = False
-    ) -> bool:
+    def confirm_later_term(self, hello: Hello, state: GlobalModelReplica | None, now: float) -> bool:
         """Record a worker's report of a later term, and return whether this server has to step down.
 
         A majority of the last round's contributors confirms the term. So does a single contributor that keeps reporting
-        it for the recovery timeout, unless `has_other_servers` is true. Such a server cannot continue without
-        a quorum anyway, and restarted workers need it to reply to their search for the run.
+        it for the recovery timeout.
         """
         contributors = {} if state is None else state.inclusion.workers_last_included_in(state.position.round)
         worker_id = worker_id_of(hello.incarnation)
         if worker_id in contributors:
             since_s = self._reports.setdefault(worker_id, now)
-            if not has_other_servers and now >= since_s + self._limits.recovery_timeout_s:
+            if now >= since_s + self._limits.recovery_timeout_s:
                 return True
         return 2 * len(self._reports) > len(contributors) or not contributors

@@ -30,7 +30,6 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.recovery.source_selection import StateId
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
@@ -106,7 +105,6 @@ class ServerState:
         self.step_counter = StepCounter()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker(limits)
-        self.quorum = Quorum(limits, self.terms)
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
         self.micro_batches = MicroBatchScheduler(2 * limits.heartbeat_s)
         self.now = now
@@ -214,15 +212,7 @@ class ServerState:
         num_held = self.micro_batches.on_leave(member.worker_id, may_return=not permanently)
         if num_held:
             self.warn(f"worker {member.name} held about {num_held} micro-batches, which no other worker will train")
-        if permanently:
-            self.quorum.on_member_left(member)
         self.handler.on_member_left(member, permanently=permanently)
-
-    def redirect_workers(self, detail: str) -> None:
-        """Disconnect the workers that know other server addresses to try those. They return if no server is there."""
-        for member in self.members.workers():
-            if member.hello.other_servers:
-                self.dismiss(member, LeaveReason.NO_QUORUM, detail)
 
     def future_deadlines(self, *times: float) -> list[float]:
         """Return the given times that are finite and have not passed yet."""

@@ -24,7 +24,6 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import rounds_to_cover_model
 from loscar_core.server import effects as fx
@@ -72,7 +71,6 @@ class Recovery(PhaseHandler):
         self._reports: dict[int, ReplicaReport] = {}
         self._all_reports: dict[bytes, ReplicaReport] = {}  # The latest report of each worker, even if it has left.
         self._since_s = server.now  # Start of the wait for a majority.
-        self._reported_no_majority = False
         self._reported_missing_donor = False
         self._transfer: IncomingWorkerSnapshot | None = None
         self._interrupted: IncomingWorkerSnapshot | None = None  # The last upload, if its stream has ended.
@@ -214,15 +212,9 @@ class Recovery(PhaseHandler):
         joins_ended = self.now >= self.members.join_wait_start_s + self.limits.start_delay_s
         if choice is not None and len(self._holders()) == 1 and min_workers != 1 and not joins_ended:
             return None  # More workers may be about to reconnect.
-        position = choice.position if choice is not None else saved.replica.position if saved is not None else None
-        if position is None:
+        if choice is None and saved is None:
             if timed_out:
                 self._restart_as_new_run()
-            return None
-        if self.server.quorum.requires_majority(position) and not (choice is not None and choice.has_majority):
-            if timed_out and num_workers:
-                self._since_s = self.now
-                self._wait_for_majority(position)
             return None
         if choice is not None and (saved is None or not saved.replica.descends_from(choice.position, choice.digest)):
             majority = "" if choice.has_majority else ", which is not a majority"
@@ -258,18 +250,6 @@ class Recovery(PhaseHandler):
         self._reports.clear()
         self._interrupted = None
         self.server.enter_phase(ServerPhase.WAITING)
-        self.server.redirect_workers("no connected worker holds a replica of the run")
-
-    def _wait_for_majority(self, position: Position) -> None:
-        """Send the workers to their other server addresses, because the majority may be on another server."""
-        if not self._reported_no_majority:
-            self._reported_no_majority = True
-            self.server.log(
-                f"{len(self.members)} workers are connected, which is not a majority of the run; the others may be on "
-                f"another server. Waiting for more. To continue without them, start this server once with "
-                f"--without-majority {position}: if the run also continues elsewhere, one of the two loses its progress"
-            )
-        self.server.redirect_workers("too few workers are connected; try the other server addresses")
 
     def _make_unconfirmed_run(self) -> UnconfirmedRun:
         """Return the conditions under which a late worker's conflicting model may replace the one being adopted."""

@@ -28,11 +28,9 @@ from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import (
     AggregateBuckets,
-    NoQuorum,
     NoWorkers,
     RestartRound,
     RoundBarrier,
-    WaitForStragglers,
     WaitForWorkers,
 )
 from loscar_core.server.rounds.straggler_aggregator import (
@@ -90,7 +88,6 @@ class Training(PhaseHandler):
         super().__init__(server)
         server.enter_phase(ServerPhase.SYNCING)
         replica.vector, replica.buffers = (np.require(v, requirements="W") for v in (replica.vector, replica.buffers))
-        self.quorum = server.quorum
         # Members need a new welcome if the term or the configuration changes.
         self._needs_welcome = server.terms.start_term(replica) or config is not None
         if config is None:
@@ -108,7 +105,6 @@ class Training(PhaseHandler):
             server.config,
             server.limits,
             server.members,
-            server.quorum,
             residual,
             residual_lost_round,
         )
@@ -264,13 +260,6 @@ class Training(PhaseHandler):
         """Open the first round on this server if enough members are ready."""
         replica, workers = self.aggregator.replica, self.members.workers()
         ready = [member for member in workers if member.is_ready]
-        if workers and self.server.has_committed_model:
-            if not self.quorum.try_take_over(replica, workers):
-                self._wait_for_quorum()
-                return
-            self.quorum.mark_quorum_reached()
-            if not self.quorum.try_take_over(replica, ready):
-                return  # Some members are still catching up.
         if 2 * len(ready) > len(workers) and self._majority_ready_s is None:
             self._majority_ready_s = self.now
         num_late = len(workers) - len(ready)
@@ -472,10 +461,6 @@ class Training(PhaseHandler):
                     self._restart(accumulator.plan, returned)
                 case WaitForWorkers(deadlines, is_routine=False):
                     self._log_final_round_wait(deadlines)
-                case WaitForStragglers():
-                    self.quorum.mark_quorum_reached()
-                case NoQuorum():
-                    self._wait_for_quorum()
                 case NoWorkers():
                     self._on_no_workers(barrier)
             if self.aggregator.barrier is barrier:
@@ -485,7 +470,6 @@ class Training(PhaseHandler):
 
     def _reduce(self, accumulator: RoundAccumulator, buckets: Collection[int]) -> None:
         """Average the given ranges of the round's values and broadcast the results. Commit the round if it is done."""
-        self.quorum.mark_quorum_reached()
         self.stragglers.end_overdue_stragglers(self.now)
         chunks, num_values = [], 0
         for bucket in buckets:
@@ -520,21 +504,13 @@ class Training(PhaseHandler):
         promotion_s = self._promotion_time(barrier)
         if promotion_s is not None and (self.now >= promotion_s or stop_reason is not None):
             self._promote_all()
-        if stop_reason is not None and barrier.no_workers_deadline(self.now) is None and self.quorum.may_continue(()):
+        if stop_reason is not None and barrier.no_workers_deadline(self.now) is None:
             self.finish(stop_reason)
 
     def _promotion_time(self, barrier: RoundBarrier) -> float | None:
         """Return when slow workers are recalled to the synchronous rounds because those have no workers, or None."""
         since_s = barrier.no_workers_since_s
         return None if since_s is None or not self.stragglers.connected else since_s + self.limits.worker_timeout_s
-
-    def _wait_for_quorum(self) -> None:
-        if self.quorum.mark_quorum_lost(self.now):
-            self.server.log(
-                "too few of the last round's members are connected, and the run may be on another server; waiting for "
-                "more. A restarted worker counts once a server replies at each of its addresses. To continue "
-                f"without the others, start this server once with --without-majority {self.aggregator.replica.position}"
-            )
 
     def _commit(self, accumulator: RoundAccumulator) -> None:
         """Commit the open round, notify the members, and open the next round."""
@@ -543,7 +519,6 @@ class Training(PhaseHandler):
         plan = accumulator.plan
         previous_digest, roster = replica.digest, self.members.roster
         aggregator.commit(server.terms.current, self.now)
-        self.quorum.on_commit(set.union(*(accumulator.contributors(bucket.index) for bucket in accumulator.buckets)))
         is_urgent = aggregator.late_members or any(map(is_slowed_by_its_limit, self.members.active()))
         slow = find_straggler(aggregator) if is_urgent or aggregator.tuner.is_due(self.now) else None
         if plan.kind is RoundKind.FINAL:
@@ -639,16 +614,11 @@ class Training(PhaseHandler):
 
     def tick(self) -> None:
         self.stragglers.remove_expired(self.now)
-        redirect_s = self.quorum.failover_redirect_deadline()
-        if self.server.phase is not ServerPhase.FINISHED and redirect_s is not None and self.now >= redirect_s:
-            self.quorum.on_redirected(self.now)
-            self.server.redirect_workers("the server has lost its quorum; try the other server addresses")
 
     def deadlines(self) -> Iterator[float | None]:
         yield from self.stragglers.disconnected_deadlines().values()
         if self.server.phase is ServerPhase.FINISHED:
             return
-        yield self.quorum.failover_redirect_deadline()
         if self.server.phase is ServerPhase.SYNCING:
             yield from self.server.future_deadlines(self.server.join_deadline(), self._latest_start())
             return

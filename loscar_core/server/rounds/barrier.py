@@ -1,7 +1,7 @@
 """Decides which workers a synchronous round waits for, and for how long.
 
 A round's values are split into buckets. A bucket closes (is averaged) when every active participant has either sent
-it or passed its deadline, and a quorum has sent it. The final round of a run also waits for stragglers and for
+it or passed its deadline, and enough have sent it. The final round of a run also waits for stragglers and for
 disconnected workers that may return, since no later round could include their training. Any round waits briefly for a
 participant whose streams are cut again and again, or it would never include the end of that worker's contributions.
 
@@ -23,7 +23,6 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member, MemberState
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.quorum import Quorum
 
 IDLE_WORKER_GRACE_S = 2.0
 """Seconds that the final round waits for an idle worker, whose contribution would have no weight."""
@@ -64,16 +63,11 @@ class WaitForStragglers:
 
 
 @dataclass(frozen=True, slots=True)
-class NoQuorum:
-    """The decision to delay the round, because too few workers of the previous rounds are connected."""
-
-
-@dataclass(frozen=True, slots=True)
 class NoWorkers:
     """The decision to delay the round, because no worker is able to contribute."""
 
 
-Decision = AggregateBuckets | RestartRound | WaitForWorkers | WaitForStragglers | NoQuorum | NoWorkers
+Decision = AggregateBuckets | RestartRound | WaitForWorkers | WaitForStragglers | NoWorkers
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +94,6 @@ class RoundBarrier:
         limits: The server's timeouts.
         members: All connected workers.
         disconnected: Workers that have dropped out of the rounds and may return.
-        quorum: The majority rule that prevents two servers from continuing the same run.
         is_idle: Returns whether a member's contribution would have no weight.
     """
 
@@ -111,7 +104,6 @@ class RoundBarrier:
         limits: ServerLimits,
         members: MemberTable,
         disconnected: DisconnectedWorkers,
-        quorum: Quorum,
         is_idle: Callable[[Member], bool],
     ) -> None:
         self.timing = timing
@@ -119,7 +111,6 @@ class RoundBarrier:
         self._limits = limits
         self._members = members
         self._disconnected = disconnected
-        self._quorum = quorum
         self._is_idle = is_idle
         self.pending_workers: Mapping[bytes, float] = {}  # Deadlines of the last decision, if it was `WaitForWorkers`.
         self.no_workers_since_s: float | None = None  # Start of the current series of `NoWorkers` decisions.
@@ -174,8 +165,6 @@ class RoundBarrier:
                 return RestartRound()
         if self._is_final and (decision := self._decide_on_absent_workers(now)) is not None:
             return decision
-        if not self._round.has_aggregated_buckets and not self._quorum.may_continue(active):
-            return RestartRound() if self._quorum.may_continue(self._members.available()) else NoQuorum()
         if stragglers_pending and self.may_wait_for_stragglers(now):
             return WaitForStragglers()
         # No bucket was checked while the round waited for absent workers.
@@ -318,10 +307,7 @@ class RoundBarrier:
             if missing_slots := within_deadline.keys() - contributors:
                 awaited_slots = missing_slots
             elif self._has_enough(contributors, active, now, stopping=stopping):
-                # The majority rule (R9) applies only to the first bucket that closes.
-                is_first = not closable and not self._round.has_aggregated_buckets
-                if not is_first or self._quorum.may_commit_round(contributors):
-                    closable.append(bucket)
+                closable.append(bucket)
         awaited = [within_deadline[slot] for slot in awaited_slots]
         return AggregateBuckets(closable, sorted(awaited, key=lambda member: (member.stats.latency_s, member.slot)))
 

@@ -38,7 +38,6 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, RECONNECT_GRACE_S, Member, MemberState
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 
 ROUND_RATE_MARGIN = 2.0
@@ -54,7 +53,6 @@ class SyncAggregator(Aggregator):
         config: The run's configuration.
         limits: This server's timeouts and limits.
         members: The connected workers.
-        quorum: The majority rule, which is notified of each round's participants.
         residual: A saved error-feedback residual (float32, one value per parameter), which is copied, or None.
         residual_lost_round: The last round after which a server continued without the residual; 0 if there is none.
 
@@ -74,7 +72,6 @@ class SyncAggregator(Aggregator):
         config: RunConfig,
         limits: ServerLimits,
         members: MemberTable,
-        quorum: Quorum,
         residual: Floats | None = None,
         residual_lost_round: int = 0,
     ) -> None:
@@ -88,7 +85,6 @@ class SyncAggregator(Aggregator):
         if self.residual is not None and residual is not None:
             self.residual[:] = residual
         self.members = members
-        self._quorum = quorum
         merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout, merge_precision)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
@@ -144,14 +140,11 @@ class SyncAggregator(Aggregator):
             self.weighting.on_round_opened(
                 plan, [*(member.name for member in self.members.workers()), *self.disconnected.names()]
             )
-        self._quorum.on_round_opened({member.slot: member for member in active})
         self.set_open_round(accumulator, now)
         first_opened_s = self.barrier.timing.first_opened_s if reopened and self.barrier is not None else now
         reference_bytes = min(self._recent_round_bytes, default=payload_size(self.tuner.wire_dtype, self.tuner.count))
         timing = RoundTiming(first_opened_s, self.pause_end_s, size_ratio=_round_bytes(plan) / reference_bytes)
-        self.barrier = RoundBarrier(
-            accumulator, timing, self.limits, self.members, self.disconnected, self._quorum, self.is_idle
-        )
+        self.barrier = RoundBarrier(accumulator, timing, self.limits, self.members, self.disconnected, self.is_idle)
 
     def end(self) -> None:
         super().end()
@@ -275,7 +268,6 @@ class SyncAggregator(Aggregator):
         self.barrier.release(member)
         if self._is_participant(member):
             member.become_active()
-            self._quorum.on_member_returned(member)
             self.barrier.on_member_returned()
 
     def on_member_left(self, member: Member, now: float, *, permanently: bool) -> None:

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "9ca9da9d23d556aab513e81d44240538c8958b7af744ddc58255c570bf6dc394"
+SHA256 = "07de008b9fc4c17d1c5a19576fea7ded3f982408a2d8a6a9c47a446b04469d71"

@@ -242,7 +242,7 @@ class RunConfig(_message.Message):
     def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position", "uses_receipts", "is_bandwidth_limited", "was_cut")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "uses_receipts", "is_bandwidth_limited", "was_cut")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -256,8 +256,6 @@ class Hello(_message.Message):
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
     RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    OTHER_SERVERS_FIELD_NUMBER: _ClassVar[int]
-    FURTHER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ANY_RUN_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -266,7 +264,6 @@ class Hello(_message.Message):
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     INCLUSION_FIELD_NUMBER: _ClassVar[int]
-    PROBED_POSITION_FIELD_NUMBER: _ClassVar[int]
     USES_RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
     WAS_CUT_FIELD_NUMBER: _ClassVar[int]
@@ -283,8 +280,6 @@ class Hello(_message.Message):
     digest: int
     term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
     recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
-    other_servers: bool
-    further_address: bool
     any_run: bool
     partial_snapshot: PartialSnapshot
     shard: Shard
@@ -293,11 +288,10 @@ class Hello(_message.Message):
     config: RunConfig
     elapsed_s: float
     inclusion: InclusionTable
-    probed_position: Position
     uses_receipts: bool
     is_bandwidth_limited: bool
     was_cut: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., probed_position: _Optional[_Union[Position, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ..., was_cut: bool = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ..., was_cut: bool = ...) -> None: ...
 
 class PartialSnapshot(_message.Message):
     __slots__ = ("position", "digest", "filled", "sparse", "replay")
@@ -664,14 +658,10 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("json", "running", "run_id")
+    __slots__ = ("json",)
     JSON_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_FIELD_NUMBER: _ClassVar[int]
-    RUN_ID_FIELD_NUMBER: _ClassVar[int]
     json: str
-    running: Position
-    run_id: bytes
-    def __init__(self, json: _Optional[str] = ..., running: _Optional[_Union[Position, _Mapping]] = ..., run_id: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class FetchModelRequest(_message.Message):
     __slots__ = ("download_id", "offset")

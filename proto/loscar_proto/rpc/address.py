@@ -5,9 +5,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import os
-import re
 import socket
-from collections.abc import Sequence
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, PortInUseError
@@ -49,10 +47,8 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
     return host, int(port_text)
 
 
-def parse_servers(servers: str | Sequence[str] | None, option: str = "server") -> tuple[tuple[str, ...], ...]:
-    """Parse a server list into one tuple per shard, holding that shard's servers in the order in which to try them.
-
-    Semicolons separate shards, and commas separate the servers of one shard. A server is HOST:PORT or a join URL.
+def parse_servers(servers: str | None, option: str = "server") -> tuple[str, ...]:
+    """Parse the servers of a run, one per shard and separated by semicolons. A server is HOST:PORT or a join URL.
 
     Args:
         servers: Server list, or `@FILE` to read a join URL from a file. None selects the environment variable
@@ -60,27 +56,24 @@ def parse_servers(servers: str | Sequence[str] | None, option: str = "server") -
         option: Name of the option that supplied the list, for error messages.
 
     Raises:
-        ConfigError: The list is empty or contains a malformed address.
+        ConfigError: The list contains a malformed address.
     """
     if servers is None:
         servers = os.environ.get("LOSCAR_JOIN") or DEFAULT_SERVER
         option = "LOSCAR_JOIN"
-    if not isinstance(servers, str) and not servers:
-        raise ConfigError("no server given")
-    text = servers if isinstance(servers, str) else ",".join(servers)
-    if text.startswith("@"):
-        text = read_join_url(Path(text[1:]))
-    # A comma that is followed by a lone slash separates the addresses within one join URL, not two servers.
-    shards = [re.split(r",(?![^/]*/(?!/))", shard) for shard in text.split(";")]
-    return tuple(tuple(_parse_server(server.strip(), option) for server in shard) for shard in shards)
+    if not isinstance(servers, str):
+        raise ConfigError(f"{option} must be a string, got {type(servers).__name__}")
+    if servers.startswith("@"):
+        servers = read_join_url(Path(servers[1:]))
+    return tuple(_parse_server(server.strip(), option) for server in servers.split(";"))
 
 
 def parse_server(server: str | None, option: str) -> str:
     """Parse a server list like `parse_servers`, and return its only server. Raises `ConfigError` if it has several."""
-    shards = parse_servers(server, option)
-    if len(shards) > 1 or len(shards[0]) > 1:
+    first, *others = parse_servers(server, option)
+    if others:
         raise ConfigError(f"{option}: expected a single server")
-    return shards[0][0]
+    return first
 
 
 def _parse_server(text: str, option: str) -> str:

@@ -21,14 +21,12 @@ from stack import Stack
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 
-OVERLAYS = ("links", "monitoring", "standby", "shards")
-INCOMPATIBLE = frozenset(("standby", "shards"))
+OVERLAYS = ("links", "monitoring", "shards")
 FAKE_LOSCAR = '#!/bin/sh\necho loscar "$@" | tee /dev/stderr\n'
 
 
 def subsets() -> list[tuple[str, ...]]:
-    all_subsets = [chosen for size in range(len(OVERLAYS) + 1) for chosen in combinations(OVERLAYS, size)]
-    return [chosen for chosen in all_subsets if not INCOMPATIBLE < set(chosen) < set(OVERLAYS)]
+    return [chosen for size in range(len(OVERLAYS) + 1) for chosen in combinations(OVERLAYS, size)]
 
 
 @pytest.fixture
@@ -63,30 +61,8 @@ def resolve_services(engine: Engine, overlays: list[str]) -> dict[str, dict[str,
     return services
 
 
-def test_documented_table_lists_the_compatible_overlays() -> None:
-    page = (ROOT / "docs" / "guides" / "docker-compose.md").read_text(encoding="utf-8")
-    [head] = re.findall(r"^\| Overlay \|(.*)\|$", page, re.MULTILINE)
-    columns = re.findall(r"`([\w.]+)`", head)
-    assert tuple(columns) == OVERLAYS
-    cells = {}
-    for row in OVERLAYS:
-        [line] = re.findall(rf"^\| `{row}` \|((?:[^|\n]*\|){{{len(OVERLAYS)}}})$", page, re.MULTILINE)
-        for column, cell in zip(columns, line.split("|")[:-1], strict=True):
-            cells[row, column] = cell.strip()
-    for row in OVERLAYS:
-        for column in OVERLAYS:
-            pair = frozenset((row, column))
-            if row == column:
-                expected = "–"
-            elif pair == INCOMPATIBLE:
-                expected = "no"
-            else:
-                expected = "yes"
-            assert cells[row, column] == expected, (row, column)
-
-
 @pytest.mark.parametrize("chosen", subsets(), ids=lambda chosen: "+".join(chosen) or "none")
-def test_overlay_combination_is_consistent_or_rejected(
+def test_overlay_combination_is_consistent(
     chosen: tuple[str, ...],
     engine: Engine,
     entry: Callable[..., subprocess.CompletedProcess[str]],
@@ -94,15 +70,8 @@ def test_overlay_combination_is_consistent_or_rejected(
     services = resolve_services(engine, list(chosen))
     workers = {name: service for name, service in services.items() if name.startswith("worker")}
     assert len(workers) == 3
-    if set(chosen) >= INCOMPATIBLE:
-        for worker in workers.values():
-            result = entry(worker["command"], worker["environment"])
-            assert result.returncode == 3
-            assert result.stderr == "loscar: compose.shards.yaml and compose.standby.yaml cannot be combined\n"
-        return
     servers = {name: service for name, service in services.items() if service["command"].startswith("server ")}
-    second = {"standby": "standby", "shards": "shard"}
-    assert set(servers) == {"server", *(second[name] for name in second if name in chosen)}
+    assert set(servers) == ({"server", "shard"} if "shards" in chosen else {"server"})
     for server in servers.values():
         result = entry(server["command"], server["environment"])
         assert result.returncode == 0, result.stderr
@@ -112,13 +81,12 @@ def test_overlay_combination_is_consistent_or_rejected(
             assert words[words.index("--metrics") + 1] == "0.0.0.0:9500"
         assert ("--shard" in words) == ("shards" in chosen)
         assert not server.get("ports"), "a server without TLS must not publish its port"
-    separator = ";" if "shards" in chosen else ","
     for worker in workers.values():
         result = entry(worker["command"], worker["environment"])
         assert result.returncode == 0, result.stderr
         words = result.stdout.splitlines()[-1].split()
         assert ("--metrics" in words) == ("monitoring" in chosen)
-        addresses = words[words.index("--server") + 1].split(separator)
+        addresses = words[words.index("--server") + 1].split(";")
         if "links" in chosen:
             assert addresses == [f"127.0.0.1:{50061 + i}" for i in range(len(servers))]
             targets = re.findall(r"^loscar link .* --to (\S+)$", result.stderr, re.MULTILINE)

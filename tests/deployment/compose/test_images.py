@@ -102,10 +102,6 @@ def test_images_have_a_non_root_user_and_a_health_check() -> None:
             WORKER_IMAGE, (), "worker --task digits --tls-ca /none.pem",
             3, "--tls-ca /none.pem: No such file", id="no CA certificate",
         ),
-        pytest.param(
-            WORKER_IMAGE, ("-e", "LOSCAR_OVERLAY_SHARDS=yes", "-e", "LOSCAR_OVERLAY_STANDBY=yes"), "worker",
-            3, "compose.shards.yaml and compose.standby.yaml cannot be combined", id="incompatible overlays",
-        ),
     ],
 )  # fmt: skip
 def test_invalid_input_exits_the_container_with_its_cause(

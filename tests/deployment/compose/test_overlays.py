@@ -1,4 +1,4 @@
-"""Tests that run several overlays at once: emulated links, Prometheus metrics, and a standby or a second shard."""
+"""Tests that run several overlays at once: emulated links, Prometheus metrics, and a second shard."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ import json
 from collections.abc import Callable
 
 import pytest
-from engine import call, wait_until
-from stack import Stack, inspect, kill_process, member, name_of
+from engine import wait_until
+from stack import Stack, inspect, kill_process
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
-OVERLAYS = ("links", "monitoring", "standby")
 SHARDED = ("links", "monitoring", "shards")
 SCRAPE_SCRIPT = """
 import socket, sys, urllib.request
@@ -30,41 +29,6 @@ def metric_values(stack: Stack, service: str, metric: str) -> list[float]:
     port = "9501" if service.startswith("worker") else "9500"
     result = stack.execute(stack.containers("worker")[0], "python3", "-c", SCRAPE_SCRIPT, service, port)
     return [float(line.split()[1]) for line in result.stdout.splitlines() if line.startswith(f"{metric} ")]
-
-
-def test_standby_takes_over_behind_emulated_links(stacks: Callable[..., Stack]) -> None:
-    stack = stacks(
-        *OVERLAYS,
-        LOSCAR_ROUNDS="100000",
-        LOSCAR_LINK="rtt=20ms,rate=20mbit",
-        LOSCAR_LINK_SLOW="rtt=60ms,rate=10mbit",
-        LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s --recovery-timeout 5s",
-    )
-    stack.up("server", "standby", "worker", "worker-slow")
-    workers = [stack.container(service) for service in ("worker", "worker-slow")]
-    names = [name_of(worker) for worker in workers]
-    stack.wait_for_status(
-        lambda s: all((m := member(s, n)) is not None and m["contributed"] > 0 for n in names),
-        "both workers contribute",
-    )
-    assert "link listening on 127.0.0.1:50061, to server:50051" in stack.logs(workers[0])
-    for service in ("server", "standby"):
-        assert stack.execute(stack.container(service), "loscar-health", "server").returncode == 0
-    assert stack.execute(workers[0], "loscar-health", "worker").returncode == 0
-    assert metric_values(stack, "standby", "loscar_server_round") == [0]
-    for service, metric in (("server", "loscar_server_round"), ("worker", "loscar_worker_steps_total")):
-        assert [value > 0 for value in metric_values(stack, service, metric)] == [True]
-    before = stack.wait_for_rounds()
-    call("docker", "kill", stack.container("server"))
-    after = stack.wait_for_status(lambda s: s["phase"] == "running" and s["term"] == 2, "the takeover", "standby")
-    assert after["run_id"] == before["run_id"]
-    assert after["round"] >= before["round"]
-    stack.wait_for_rounds("standby")
-    assert metric_values(stack, "standby", "loscar_server_round")[0] > 0
-    assert stack.execute(workers[0], "loscar-health", "worker").returncode == 0
-    standby = stack.container("standby")
-    stack.end_run("standby")
-    assert [stack.wait_for_exit(container) for container in (standby, *workers)] == [0, 0, 0]
 
 
 def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> None:
@@ -97,6 +61,8 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     assert back["run_id"] == before["run_id"]
     stack.wait_for_rounds("shard")
     workers = [stack.container(service) for service in ("worker", "worker-slow")]
+    assert "link listening on 127.0.0.1:50061, to server:50051" in stack.logs(workers[0])
+    assert [steps > 0 for steps in metric_values(stack, "worker", "loscar_worker_steps_total")] == [True]
     assert stack.execute(workers[0], "loscar-health", "worker").returncode == 0
     stack.end_run()
     assert [stack.wait_for_exit(c) for c in (stack.container("server"), stack.container("shard"), *workers)] == [

@@ -127,5 +127,5 @@ def test_join_help_points_out_a_private_address(addresses: str, note: str | None
 def test_connection_error_points_out_a_private_address(target: str, is_private: bool) -> None:
     retry = RetryPolicy(connect_timeout_s=0.0, server_timeout_s=0.0)
     with pytest.raises(ConnectError) as raised:
-        retry.on_failure(ConnectError("no reply in time"), target, [target])
+        retry.on_failure(ConnectError("no reply in time"), target)
     assert ("is a private address" in raised.value.hint) == is_private

@@ -21,7 +21,6 @@ from loscar_core.methods import METHODS
 from loscar_core.options import check_bounds, iter_options, option
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.model_layout import Shard
-from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_server.config import ServerOptions, StreamLimits
@@ -42,7 +41,6 @@ CHANGED: dict[type, dict[str, Any]] = {
         "min_workers": 3,
         "worker_timeout_s": 25.5,
         "divergence_factor": 2.5,
-        "minority": Position(2, 15),
         "max_workers": 10**6,
     },
     ServerOptions: {

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import time
-from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -42,15 +41,10 @@ join_urls = st.builds(
 )
 
 
-@given(st.lists(st.lists(st.one_of(join_urls, addresses), min_size=1, max_size=3), min_size=1, max_size=3))
-def test_join_urls_and_addresses_can_be_mixed(shards: list[list[tuple[str, str, str] | str]]) -> None:
-    """The commas inside a join URL are distinguished from the separators between servers and between shards."""
-    text = ";".join(
-        ",".join(s if isinstance(s, str) else "loscar://{}/{}.{}".format(*s) for s in shard) for shard in shards
-    )
-    parsed = parse_servers(text)
-    assert [len(shard) for shard in parsed] == [len(shard) for shard in shards]
-    for server, expected in zip(chain(*parsed), chain(*shards), strict=True):
+@given(st.lists(st.one_of(join_urls, addresses), min_size=1, max_size=3))
+def test_join_urls_and_addresses_can_be_mixed(shards: list[tuple[str, str, str] | str]) -> None:
+    text = ";".join(s if isinstance(s, str) else "loscar://{}/{}.{}".format(*s) for s in shards)
+    for server, expected in zip(parse_servers(text), shards, strict=True):
         if isinstance(expected, str):
             assert (server, type(server)) == (expected, str)
         else:
@@ -94,7 +88,7 @@ def test_no_prefix_of_join_url_parses_as_server(length: int) -> None:
         (JOIN_URL.replace("server.", "server.."), "server..example is not a valid host name"),
         ("https://server.example:50051", "expected HOST:PORT without https://"),
         (f"{JOIN_URL};{JOIN_URL}", "--join: expected a single server"),
-        (f"{JOIN_URL},a:1", "--join: expected a single server"),
+        ("a:1,b:2", "--join 'a:1,b:2': expected a single HOST:PORT"),
     ],
 )
 def test_invalid_join_urls_have_specific_errors(text: str, expected: str) -> None:
@@ -105,7 +99,7 @@ def test_invalid_join_urls_have_specific_errors(text: str, expected: str) -> Non
 
 def test_server_defaults_to_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("LOSCAR_JOIN", raising=False)
-    assert parse_servers(None) == ((DEFAULT_SERVER,),)
+    assert parse_servers(None) == (DEFAULT_SERVER,)
     monkeypatch.setenv("LOSCAR_JOIN", JOIN_URL)
     assert parse_server(None, "--server").token == TOKEN  # type: ignore[attr-defined]
     assert parse_server("a:1", "--server") == "a:1"

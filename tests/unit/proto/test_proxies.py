@@ -141,7 +141,7 @@ def test_member_that_gives_up_gets_the_hint_for_the_proxy() -> None:
     policy.on_connected()
     cause = from_status(grpc.StatusCode.UNIMPLEMENTED, "Received http2 header with status: 404")
     with pytest.raises(loscar.ServerLostError, match=FOREIGN) as raised:
-        policy.on_failure(cause, "proxy:443", ["proxy:443"])
+        policy.on_failure(cause, "proxy:443")
     assert raised.value.hint == cause.hint
 
 

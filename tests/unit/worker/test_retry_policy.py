@@ -37,7 +37,7 @@ class Streams:
         self.policy.on_connected()
         self.now += cut.age_s
         outcome = StreamOutcome(True, made_progress, idle_s, cut)
-        delay_s = self.policy.on_failure(ConnectError("cut"), "a:1", ["a:1"], outcome, is_training=self._is_training)
+        delay_s = self.policy.on_failure(ConnectError("cut"), "a:1", outcome, is_training=self._is_training)
         self.now += delay_s
         return delay_s
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -65,7 +65,7 @@ class AttachContext:
     """The context manager of `loscar.attach`, which joins a run just before the first optimizer step in its block.
 
     Args:
-        servers: The server addresses, or None to use the environment variable LOSCAR_JOIN.
+        servers: The server address, or None to use the environment variable LOSCAR_JOIN.
         exit_on_finish: Whether to exit the block at the first step after the run has finished.
         split_data: Whether shuffled `DataLoader`s read the samples that the server assigns to this worker.
         options: Further keyword arguments for `loscar.join`.
@@ -78,7 +78,7 @@ class AttachContext:
 
     def __init__(
         self,
-        servers: str | Sequence[str] | None,
+        servers: str | None,
         *,
         exit_on_finish: bool,
         split_data: bool,
@@ -270,7 +270,7 @@ def _group_with_live_optimizers(optimizer: Optimizer) -> list[Optimizer]:
 
 
 def attach(
-    servers: str | Sequence[str] | None = None,
+    servers: str | None = None,
     *,
     exit_on_finish: bool = False,
     split_data: bool = False,
@@ -289,7 +289,7 @@ def attach(
     first, the block waits for the end of the run on exit, as `with loscar.join(...)` does.
 
     Args:
-        servers: The server addresses, in any form that `loscar.join` accepts. None uses the environment variable
+        servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
             LOSCAR_JOIN.
         exit_on_finish: Whether to exit the block as soon as the run has finished, which also works for loops without a
             `DataLoader`. This skips whatever the library does after its loop, such as saving.

@@ -29,8 +29,8 @@ class WorkerOptions:
 
     servers: str | None = option(
         None,
-        f"server addresses, tried in order; separate shards with ; (default: LOSCAR_JOIN, else {DEFAULT_SERVER})",
-        "HOST:PORT[,HOST:PORT][;…]",
+        f"server address; separate shards with ; (default: LOSCAR_JOIN, else {DEFAULT_SERVER})",
+        "HOST:PORT[;…]",
         name="server",
     )
     name: str | None = option(None, "worker name, unique in the run (default: host and process id)")

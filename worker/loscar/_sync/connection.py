@@ -1,6 +1,6 @@
 """Keeps a gRPC stream to one server open, passes its messages to the protocol engine, and sends the engine's messages.
 
-Everything here runs on the I/O thread. When a stream breaks, the connection opens a new channel to the next address,
+Everything here runs on the I/O thread. When a stream breaks, the connection opens a new channel to the same address,
 with exponential backoff and jitter. If the stream was cut after it had made progress, it tries the same address at
 once. It raises the errors that a retry cannot fix.
 """
@@ -55,7 +55,6 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
     WorkerReport,
 )
-from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import MIN_MESSAGES_PER_STREAM
 from loscar_core.worker.anchor import CHECKSUM_BLOCK_SIZE
 from loscar_core.worker.effects import (
@@ -68,8 +67,6 @@ from loscar_core.worker.effects import (
     WorkerEffect,
 )
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
@@ -89,7 +86,7 @@ DEFAULT_LEASE_S = 15.0
 LEAVE_FLUSH_TIMEOUT_S = 5.0
 MIN_WAIT_S = 0.05
 PROBE_TIMEOUT_S = 5.0
-"""How long a new worker waits for the status of the servers at its other addresses."""
+"""How long a worker waits for the call that asks why its stream was refused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,14 +94,14 @@ class ConnectionOptions:
     """Where a worker connects, and how long it keeps trying.
 
     Attributes:
-        servers: Addresses (HOST:PORT) or join URLs, which are tried in turn.
+        address: HOST:PORT or a join URL.
         security: The token and certificates.
         connect_timeout_s: Seconds to keep trying until a server first accepts the worker.
         server_timeout_s: Seconds to keep trying after a connection was lost.
         bandwidth: The worker's bandwidth limit, which the connections to all shards share.
     """
 
-    servers: tuple[str, ...]
+    address: str
     security: ClientSecurity = field(default_factory=ClientSecurity)
     connect_timeout_s: float = 60.0
     server_timeout_s: float = 600.0
@@ -120,7 +117,7 @@ class Connection:
         make_report: Returns the worker's counters for a heartbeat.
 
     Attributes:
-        servers: The addresses to try in turn. Any thread may replace them, which affects the next attempt.
+        address: The server's address. Any thread may replace it, which affects the next attempt.
         connected: Whether a server has accepted the worker on a stream that is still open.
         rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
         download_progress: Received fraction of the model or round result in transfer, as of the last heartbeat.
@@ -131,7 +128,7 @@ class Connection:
         self, engine: WorkerStateMachine, options: ConnectionOptions, make_report: Callable[[], WorkerReport]
     ) -> None:
         self.engine = engine
-        self.servers = options.servers
+        self.address = options.address
         self.connected = False
         self.rtt_s: float | None = None
         self.download_progress = 0.0
@@ -258,13 +255,10 @@ class Connection:
     async def _run_streams(self) -> None:
         retry = self._retry
         retry.restart()
-        attempt = 0
         cause: LoscarError | None = None
         cut_target = None
         while not self._leaving.is_set():
-            servers = self.servers  # Another thread may replace the attribute.
-            target = servers[attempt % len(servers)]
-            self.engine.set_addresses(has_other_servers=len(servers) > 1, is_fallback_address=target != servers[0])
+            target = self.address  # Another thread may replace the attribute.
             stream = self._stream = StreamMonitor(self.engine, was_cut=target == cut_target)
             earlier_connections = retry.num_connections
             earlier_cause = cause
@@ -283,9 +277,7 @@ class Connection:
                 return
             outcome = stream.outcome(cause)
             cut_target = target if outcome.accepted and outcome.cut is not None else None
-            if cut_target is None or stream.fell_silent or not outcome.made_progress:
-                attempt += 1
-            delay_s = retry.on_failure(cause, target, self.servers, outcome, is_training=self.engine.initialized)
+            delay_s = retry.on_failure(cause, target, outcome, is_training=self.engine.initialized)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
 
@@ -349,18 +341,8 @@ class Connection:
             await channel.close()
 
     async def _connect(self, target: str) -> ChannelAndMetadata:
-        """Open a gRPC channel to `target`. Raises ConnectError if the worker leaves first.
-
-        A worker that has never sent an update first asks the servers at its other addresses how far they are in the
-        run.
-        """
-
-        async def probe_and_connect() -> ChannelAndMetadata:
-            must_probe = self.engine.has_never_contributed and len(self.servers) > 1
-            self.engine.set_position_of_other_servers(await self._probe_other_servers(target) if must_probe else None)
-            return await connect(target, self._security, has_heartbeats=True)
-
-        connecting = asyncio.create_task(probe_and_connect(), name="connect")
+        """Open a gRPC channel to `target`. Raises ConnectError if the worker leaves first."""
+        connecting = asyncio.create_task(connect(target, self._security, has_heartbeats=True), name="connect")
         leaving = asyncio.create_task(self._leaving.wait(), name="leaving")
         try:
             await asyncio.wait({connecting, leaving}, return_when=asyncio.FIRST_COMPLETED)
@@ -370,25 +352,6 @@ class Connection:
         finally:
             connecting.cancel()
             leaving.cancel()
-
-    async def _probe_other_servers(self, target: str) -> Position | None:
-        """Return the run's latest term and round on any server but `target`, or None if a server is unreachable."""
-        others = [self._probe_position(server) for server in self.servers if server != target]
-        try:
-            return max(await asyncio.wait_for(asyncio.gather(*others), PROBE_TIMEOUT_S))
-        except (LoscarError, grpc.RpcError, OSError, asyncio.TimeoutError) as error:
-            release_calls(error)
-            return None
-
-    async def _probe_position(self, server: str) -> Position:
-        channel, metadata = await connect(server, self._security)
-        async with channel:
-            get_status = channel.unary_unary(
-                STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString
-            )
-            reply = await get_status(pb.StatusRequest(), metadata=metadata, timeout=PROBE_TIMEOUT_S)
-            is_other_run = self.engine.run_id not in (b"", reply.run_id)
-            return Position() if is_other_run else position_from_pb(reply.running)
 
     async def _raise_stream_error(self, tasks: list[asyncio.Task[None]]) -> None:
         reading, writing, heartbeats = tasks
@@ -569,7 +532,7 @@ def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
         error: The error that ended the stream.
         has_joined: Whether the worker was already a member of the run, and therefore holds a copy of the global model.
     """
-    # If this server has an earlier term, the right one may be at another address (rule R4 in proto/SPEC.md).
+    # If this server has an earlier term, its successor may soon have the address (rule R4 in proto/SPEC.md).
     if error.retriable or isinstance(error, RoundMismatchError):
         return True
     # A server that was restarted with another run, model, token or certificate by mistake may be restarted correctly.

@@ -6,7 +6,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from loscar_core.errors import ConnectError, LoscarError, ProxyError, RejectedError, ServerLostError
@@ -100,7 +100,6 @@ class RetryPolicy:
         self,
         cause: LoscarError,
         target: str,
-        servers: Sequence[str],
         outcome: StreamOutcome = StreamOutcome(),
         *,
         is_training: bool = False,
@@ -110,7 +109,6 @@ class RetryPolicy:
         Args:
             cause: The error that ended the attempt.
             target: The address that was tried.
-            servers: All addresses of the server.
             outcome: What the attempt achieved.
             is_training: Whether the worker has begun to train.
 
@@ -124,10 +122,10 @@ class RetryPolicy:
             self._num_fruitless += outcome.accepted
         advice = self._record_cut(outcome.cut)
         if self.num_connections:
-            self._check_timeout(cause, ", ".join(servers), outcome, is_training=is_training)
+            self._check_timeout(cause, target, outcome, is_training=is_training)
             self._log_loss(cause, target, is_training=is_training)
         else:
-            self._on_never_connected(cause if advice is None else cause.with_hint(advice), target, ", ".join(servers))
+            self._on_never_connected(cause if advice is None else cause.with_hint(advice), target)
         if advice is not None and not self._has_advised:
             self._has_advised = True
             log.warning("%s", advice)
@@ -147,16 +145,16 @@ class RetryPolicy:
         self._num_cuts += 1
         return self._cuts.diagnose()
 
-    def _check_timeout(self, cause: LoscarError, addresses: str, outcome: StreamOutcome, *, is_training: bool) -> None:
+    def _check_timeout(self, cause: LoscarError, target: str, outcome: StreamOutcome, *, is_training: bool) -> None:
         """Raise an error if a worker that a server has accepted before has been without progress for too long."""
         waited_s = self._clock() - self._started_s
         never_began = outcome.accepted and not is_training and self._num_fruitless >= MAX_FRUITLESS_STREAMS
         error: LoscarError
         if never_began and waited_s >= self._connect_timeout_s:
-            error = ConnectError(f"no progress with {addresses} within {self._connect_timeout_s:g} s: {cause}")
+            error = ConnectError(f"no progress with {target} within {self._connect_timeout_s:g} s: {cause}")
         elif waited_s >= self._server_timeout_s:
             problem = "no progress with" if self._num_fruitless and outcome.cut is not None else "no server at"
-            error = ServerLostError(f"{problem} {addresses} for {self._server_timeout_s:g} s: {cause}")
+            error = ServerLostError(f"{problem} {target} for {self._server_timeout_s:g} s: {cause}")
         else:
             return
         advice = self._cuts.diagnose() or (cause.hint if isinstance(cause, ProxyError) else None)
@@ -186,14 +184,14 @@ class RetryPolicy:
             log.warning("cannot reconnect to %s yet (%s)", target, cause)
         self._logged_error = type(cause)
 
-    def _on_never_connected(self, cause: LoscarError, target: str, addresses: str) -> None:
+    def _on_never_connected(self, cause: LoscarError, target: str) -> None:
         """Log the first failure of a worker that no server has accepted yet, and raise an error at the timeout."""
         timeout_s = self._connect_timeout_s
         was_rejected = isinstance(cause, RejectedError)
         if self.remaining_s <= 0:
             if was_rejected:
                 raise cause
-            error = ConnectError(f"no server at {addresses} within {timeout_s:g} s: {cause}")
+            error = ConnectError(f"no server at {target} within {timeout_s:g} s: {cause}")
             is_private_target = all(is_private(parse_address(text, "server")[0]) for text in target.split(","))
             if is_private_target and cause.hint == ConnectError.hint:
                 raise error.with_hint(
@@ -203,5 +201,5 @@ class RetryPolicy:
             raise error.with_hint(cause.hint)
         if self._logged_error is None:
             problem = "not accepted by the server at" if was_rejected else "no server at"
-            log.warning("%s %s yet (%s): trying for %g s", problem, addresses, cause, timeout_s)
+            log.warning("%s %s yet (%s): trying for %g s", problem, target, cause, timeout_s)
         self._logged_error = type(cause)

@@ -392,8 +392,8 @@ class ShardedClient(ShardedSync):
                 runner.close(reason, detail)
 
     def set_address(self, servers: str) -> None:
-        for runner, addresses in zip(self._runners, parse_servers(servers), strict=True):
-            runner.connection.servers = addresses
+        for runner, address in zip(self._runners, parse_servers(servers), strict=True):
+            runner.connection.address = address
 
     def report_batch_fingerprint(self, fingerprint: int) -> None:
         """Send the 64-bit fingerprint of the worker's first batches to the server, which compares it with others."""

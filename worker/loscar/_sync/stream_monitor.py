@@ -37,12 +37,11 @@ class StreamMonitor:
         was_cut: Whether the previous stream led to the same address and was cut.
 
     Attributes:
-        fell_silent: Whether one side had heard nothing from the other for a long time when the stream ended.
     """
 
     def __init__(self, engine: WorkerStateMachine, *, was_cut: bool = False) -> None:
         self.was_cut = was_cut
-        self.fell_silent = False
+        self._fell_silent = False
         self._engine = engine
         self._num_advances = engine.transfers.num_advances
         self._accepted = False
@@ -70,7 +69,7 @@ class StreamMonitor:
             self._idle_s = time.monotonic() - self._opened_s
 
     def on_silence(self) -> None:
-        self.fell_silent = True
+        self._fell_silent = True
 
     def on_goodbye(self, reason: LeaveReason) -> None:
         if reason is LeaveReason.LEASE_EXPIRED:
@@ -86,10 +85,10 @@ class StreamMonitor:
         heartbeat_s = DEFAULT_HEARTBEAT_S if welcome is None else welcome.heartbeat_s
         if now > self._last_message_s + SILENT_HEARTBEATS * heartbeat_s:
             self.on_silence()
-        is_idle = self._idle_s > 0 and not (self._is_transferring or self.fell_silent)
+        is_idle = self._idle_s > 0 and not (self._is_transferring or self._fell_silent)
         self._ended_idle = is_idle and age_s >= MIN_IDLE_STREAM_S
         window = outbox.window
-        lost_large_hello = is_channel_ready and self.fell_silent and window.sent_bytes > MIN_MTU_BYTES
+        lost_large_hello = is_channel_ready and self._fell_silent and window.sent_bytes > MIN_MTU_BYTES
         # If an earlier hello has arrived, the likelier cause is a stuck server behind a proxy.
         if self._accepted or (lost_large_hello and welcome is None):
             self._cut = StreamCut(age_s, window.sent_bytes, window.acked_bytes, outbox.received_bytes)
@@ -97,10 +96,10 @@ class StreamMonitor:
     def outcome(self, cause: LoscarError) -> StreamOutcome:
         """Return what the attempt achieved, given the error that ended it."""
         has_advanced = self._engine.transfers.num_advances > self._num_advances
-        # A server that sends its workers away, for example until it has a quorum, is working too.
+        # A server that sends its workers away, for example to recover another replica, is working too.
         made_progress = has_advanced or self._ended_idle or self._was_dismissed
         was_refused = isinstance(cause, ProxyError) and not self._accepted
         cut = None
         if self._cut is not None and isinstance(cause, ConnectError) and not (self._was_dismissed or was_refused):
-            cut = replace(self._cut, stalled=self.fell_silent and not made_progress)
+            cut = replace(self._cut, stalled=self._fell_silent and not made_progress)
         return StreamOutcome(self._accepted, made_progress, self._idle_s, cut)

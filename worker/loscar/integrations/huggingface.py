@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
@@ -52,7 +52,7 @@ class LoscarCallback(TrainerCallback):
     would stay open until the next `train()` or the end of the process.
 
     Args:
-        servers: The server addresses, in any form that `loscar.join` accepts. None uses the environment variable
+        servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
             LOSCAR_JOIN.
         split_data: Whether the server divides the training samples among the workers. All workers must have the same
             dataset.
@@ -80,7 +80,7 @@ class LoscarCallback(TrainerCallback):
         True
     """
 
-    def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
+    def __init__(self, servers: str | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext
 from typing import Any
 
@@ -31,7 +31,7 @@ class LoscarCallback(Callback):
     `Trainer.fit(ckpt_path=...)` resumes as the same worker.
 
     Args:
-        servers: The server addresses, in any form that `loscar.join` accepts. None uses the environment variable
+        servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
             LOSCAR_JOIN.
         split_data: Whether the server divides the training samples among the workers. All workers must have the same
             dataset.
@@ -64,7 +64,7 @@ class LoscarCallback(Callback):
         True
     """
 
-    def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
+    def __init__(self, servers: str | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)

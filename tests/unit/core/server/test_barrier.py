@@ -19,8 +19,6 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.quorum import Quorum
-from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.rounds.barrier import (
     AggregateBuckets,
     Decision,
@@ -44,7 +42,6 @@ class Case:
     joined: str = ""
     idle: str = ""
     final: bool = False
-    has_other_servers: bool = False
     options: dict[str, bool] = field(default_factory=dict)
 
 
@@ -60,7 +57,7 @@ CASES = {
     "one-left": Case("close", sent="ab", left="c"),
     "all-left": Case("NoWorkers", left="abc"),
     "all-replaced": Case("restart", left="abc", joined="d"),
-    "majority-left": Case("NoQuorum", sent="a", left="bc", has_other_servers=True),
+    "majority-left": Case("close", sent="a", left="bc"),
     "regular-round-ignores-stragglers": Case("close", sent="abc", options={"stragglers_pending": True}),
     "final-waits-for-disconnected": Case("wait for 1 until 60", sent="ab", left="c", final=True),
     "final-gives-up-on-disconnected": Case("close", now=60, sent="ab", left="c", final=True),
@@ -89,9 +86,6 @@ def make_barrier(case: Case) -> RoundBarrier:
     members = {name: join(table, peer, name) for peer, name in enumerate("abc")}
     for member in members.values():
         member.become_active()
-    quorum = Quorum(LIMITS, TermTracker(LIMITS), has_other_servers=case.has_other_servers)
-    quorum.on_round_opened({member.slot: member for member in members.values()})
-    quorum.on_commit(range(3))
 
     values = np.ones(8, np.float32)
     payload = values.tobytes()
@@ -110,7 +104,7 @@ def make_barrier(case: Case) -> RoundBarrier:
     for peer, name in enumerate(case.joined, start=3):
         join(table, peer, name)
     timing = RoundTiming(first_opened_s=0.0, pause_end_s=0.0)
-    return RoundBarrier(accumulator, timing, LIMITS, table, disconnected, quorum, lambda m: m.name in case.idle)
+    return RoundBarrier(accumulator, timing, LIMITS, table, disconnected, lambda m: m.name in case.idle)
 
 
 def describe(decision: Decision) -> str:

@@ -1,4 +1,4 @@
-"""Unit tests of the server's run clock, phases, member transitions, quorum and terms."""
+"""Unit tests of the server's run clock, phases, member transitions and terms."""
 
 from __future__ import annotations
 
@@ -13,11 +13,9 @@ from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.term_history import Position
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState, SnapshotTransfer
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.terms import MAX_PLAUSIBLE_TERM_JUMP, TermTracker
 from loscar_core.server.phases.base import PHASE_TRANSITIONS, ServerPhase
 from loscar_core.server.run_clock import RunClock
@@ -77,44 +75,6 @@ def test_member_is_suspended_during_a_snapshot_transfer_or_resync() -> None:
     assert (member.state, member.is_ready, member.is_streaming) == (MemberState.SUSPENDED, False, False)
     with pytest.raises(AssertionError):
         member.become_ready()
-
-
-def make_members(names: str, **changes: Any) -> dict[int, Member]:
-    return {i: Member(i, hello(name, **changes), i, 0.0) for i, name in enumerate(names)}
-
-
-def test_quorum_needs_half_of_the_recent_members_if_other_servers_exist() -> None:
-    quorum, members = Quorum(LIMITS, TermTracker(LIMITS), has_other_servers=True), make_members("abcd")
-    quorum.on_round_opened(members)
-    assert quorum.may_commit_round([0])  # There is no previous round.
-    assert not quorum.may_commit_round([])
-    quorum.on_commit(range(4))
-    quorum.on_round_opened(members)
-    assert quorum.may_commit_round([0, 1])
-    assert not quorum.may_commit_round([0])
-    quorum.on_member_left(members[3])
-    quorum.on_member_left(members[2])
-    assert quorum.may_commit_round([0])
-    assert not quorum.may_continue(())
-    quorum.has_other_servers = False
-    assert quorum.may_continue(())
-
-
-@pytest.mark.parametrize(
-    ("probed_position", "counts"), [(None, False), (Position(), True), (Position(2, 3), True), (Position(3, 1), False)]
-)
-def test_restarted_worker_counts_for_quorum_if_its_probe_found_no_later_term(
-    probed_position: Position | None, counts: bool
-) -> None:
-    """This server is in term 2 and took over the run from term 1."""
-    quorum = Quorum(LIMITS, TermTracker(LIMITS, 1), has_other_servers=True)
-    quorum.on_round_opened(make_members("abc"))
-    quorum.on_commit(range(3))
-    restarted = make_members("abc", incarnation=b"another process!", probed_position=probed_position)
-    assert quorum.may_continue([restarted[0], restarted[1]]) == counts
-    for member in restarted.values():
-        quorum.on_member_left(member)
-    assert quorum.may_continue(()) == counts
 
 
 def test_new_term_exceeds_all_terms_that_workers_reported() -> None:

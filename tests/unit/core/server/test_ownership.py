@@ -40,7 +40,7 @@ def test_only_the_member_module_assigns_to_a_member() -> None:
 def test_phase_handlers_do_not_assign_to_the_server() -> None:
     for path in (CORE_SERVER / "phases").glob("*.py"):
         for owner, name in attribute_assignments(path):
-            assert not re.search(r"\b(server|members|aggregator|terms|quorum)\b", owner), f"{path.name}: {owner}.{name}"
+            assert not re.search(r"\b(server|members|aggregator|terms)\b", owner), f"{path.name}: {owner}.{name}"
 
 
 def test_transition_tables_cover_all_states() -> None:
