@@ -10,15 +10,14 @@ from loscar_core.methods.base import (
     parse_options,
     require_selection,
 )
-from loscar_core.methods.baselines import Blend, Cocod, LocalSgd, OverlapLocalSgd, Sparta
+from loscar_core.methods.baselines import Blend, LocalSgd
 from loscar_core.methods.dppf import Dppf
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.methods.mixvr import MixVr
 
 METHODS: dict[str, type[Method]] = {
-    method_class.name: method_class
-    for method_class in (LoscarSgd, Dppf, MixVr, LocalSgd, Cocod, OverlapLocalSgd, Blend, Sparta)
+    method_class.name: method_class for method_class in (LoscarSgd, Dppf, MixVr, LocalSgd, Blend)
 }
 
 

@@ -66,8 +66,6 @@ class Method:
 
     Attributes:
         name: Name on the command line. It is set to `package.module:Class` for a custom method.
-        summary: One-line description of a built-in method.
-        source: Publication that a built-in method comes from.
         fixed: Run settings that the user cannot change, such as `{"overlap_steps": 0}`.
         defaults: Run settings that apply unless the user gives them, such as `{"density": 1.0}`.
         ignores_catch_up: If True, a worker that catches up on missed rounds leaves its local parameters unchanged.
@@ -101,8 +99,6 @@ class Method:
     """
 
     name: ClassVar[str]
-    summary: ClassVar[str]
-    source: ClassVar[str]
     fixed: ClassVar[Mapping[str, Any]] = {}
     defaults: ClassVar[Mapping[str, Any]] = {}
     ignores_catch_up: ClassVar[bool] = False

@@ -65,8 +65,6 @@ class Dppf(Method):
     """
 
     name = "dppf"
-    summary = "pulls workers to their average and pushes them away from it, which holds them in a wide valley"
-    source = "DPPF, arXiv 2507.20424; the form of the update is reconstructed"
     defaults = {"density": 1.0, "wire_dtype": WireDtype.FLOAT32}
     ignores_catch_up = True
     requires_shared_selection = (

@@ -13,8 +13,6 @@ class LoscarSgd(Method):
     """Sparse Local SGD that trains while rounds are in flight. `kind` selects how the late aggregate is merged."""
 
     name = "loscar"
-    summary = "sparse, overlapped Local SGD with the delay-corrected merge (or --merge overwrite)"
-    source = "LOSCAR-SGD, arXiv 2605.20866"
     elementwise = True
 
     kind: MergeKind = field(default=MergeKind.DELAY_CORRECTED, metadata={"option": False})

@@ -54,8 +54,6 @@ class MixVr(Method):
     """
 
     name = "mixvr"
-    summary = "Local MixVR: double momentum, with an averaged gradient estimator"
-    source = "Local MixVR, arXiv 2606.01128; how its parts fit together is reconstructed"
     fixed = {"overlap_steps": 0, "density": 1.0, "selection": SelectionKind.ALL}
 
     budget: int = 16
@@ -84,6 +82,7 @@ class MixVr(Method):
     @property
     def averaging_batches(self) -> int:
         """Number of minibatches that the synchronization uses, ⌈`sync_fraction` · `budget`⌉."""
+        # The product may be rounded to just above an integer, as in 0.07 · 100.
         return math.ceil(self.sync_fraction * self.budget - 1e-9)
 
     @property

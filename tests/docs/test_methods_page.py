@@ -44,12 +44,6 @@ def test_table_lists_every_method_with_its_options_and_settings() -> None:
         assert rows[name] == [options, format_settings(dict(cls.fixed)), format_settings(dict(cls.defaults))], name
 
 
-def test_page_cites_the_paper_of_every_method() -> None:
-    for cls in METHODS.values():
-        for paper in re.findall(r"arXiv [\d.]*\d", cls.source):
-            assert paper in PAGE, cls.name
-
-
 def test_custom_method_example_runs_and_matches_its_equation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:

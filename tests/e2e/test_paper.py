@@ -66,17 +66,13 @@ CASES = [
     *(Case(0.1, m, "random", *MIXED) for m in MERGES),
     Case(1, "delay-corrected", "random", *MIXED),
 ]
-PERIODS = ((0, 0, 0), (3, 1, 2))
 METHOD_CASES = [
     Case(1, "", "sweep", *BLOCKING, method="dppf:alpha=0.3,lambda=0.5"),
     Case(1, "", "sweep", *OVERLAPPED, method="dppf:alpha=0.3,lambda=0.5"),
     Case(0.1, "", "random", *OVERLAPPED, method="dppf:alpha=0.3,lambda=0.5"),
     Case(1, "", "sweep", *OVERLAPPED, method="dppf:alpha=0.2,lambda=0.4,schedule=increasing"),
     Case(1, "", "sweep", *BLOCKING, method="local-sgd"),
-    Case(1, "", "all", *PERIODS, method="cocod"),
-    Case(1, "", "all", *PERIODS, method="overlap-local-sgd:alpha=0.4"),
     Case(0.1, "", "sweep", *OVERLAPPED, method="blend:keep=0.3"),
-    Case(0.1, "", "random", (1, 1, 1), (0, 0, 0), method="sparta"),
     Case(
         1, "", "all", (3, 3, 3), (0, 0, 0), method="mixvr:budget=5,sync_fraction=0.3,schedule=fixed,gamma=0.8,beta=0.3"
     ),
@@ -176,13 +172,8 @@ def merged(
             push = float(given["lambda"]) * (round_ / ROUNDS if given.get("schedule") == "increasing" else 1)
             r = float((y - mean).norm()) * math.sqrt(1 / density)
             return z + (mean - y) * (float(given["alpha"]) - push / r)
-        case "local-sgd" | "sparta":
+        case "local-sgd":
             return mean
-        case "cocod":
-            return mean + (z - y)
-        case "overlap-local-sgd":
-            pull = float(given["alpha"])
-            return (1 - pull) * z + pull * mean
         case "blend":
             keep = float(given["keep"])
             return keep * z + (1 - keep) * mean

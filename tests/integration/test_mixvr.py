@@ -187,7 +187,7 @@ def test_parameters_that_are_not_float32_are_rejected() -> None:
 # --- Methods whose workers keep their own weights -----------------------------------------------------------
 
 
-@pytest.mark.parametrize("text", ["dppf", "blend", "overlap-local-sgd"])
+@pytest.mark.parametrize("text", ["dppf", "blend"])
 def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> None:
     """The abandoned term never moved such a worker, so there is nothing to undo."""
     model = nn.Linear(3, 1, bias=False)

@@ -26,8 +26,6 @@ def test_method_round_trips_through_its_spec(name: str) -> None:
     method = parse_method(name)
     assert method.name == name
     assert parse_method(method.to_spec()) == method
-    assert method.summary
-    assert method.source
 
 
 @given(st.floats(1e-6, 1.0), st.floats(0, 1.0), st.sampled_from(PushStrengthSchedule))
@@ -55,7 +53,6 @@ def test_dppf_options_round_trip_through_the_spec(alpha: float, push: float, sch
         ("dppf:alpha=.1,alpha=.2", "given twice"),
         ("loscar:kind=overwrite", "it has none"),
         ("blend:keep=1", "nothing would ever be averaged"),
-        ("overlap-local-sgd:alpha=0", r"must be in \(0, 1\], got 0"),
     ],
 )
 def test_invalid_options_are_rejected(spec: str, message: str) -> None:
@@ -81,11 +78,9 @@ def test_method_defaults_apply_unless_an_option_is_given() -> None:
     assert config_for("loscar").density is None
     assert config_for("dppf").density == 1.0
     assert config_for("dppf", "density", density=0.1).density == 0.1
-    cocod = config_for("cocod")
-    assert (cocod.local_steps, cocod.selection, cocod.density) == (0, SelectionKind.ALL, 1.0)
-    assert config_for("cocod", "local_steps", local_steps=0) == cocod
-    sparta = config_for("sparta")
-    assert (sparta.local_steps, sparta.overlap_steps, sparta.density) == (1, 0, 0.005)
+    mixvr = config_for("mixvr")
+    assert (mixvr.overlap_steps, mixvr.selection, mixvr.density) == (0, SelectionKind.ALL, 1.0)
+    assert config_for("mixvr", "overlap_steps", overlap_steps=0) == mixvr
 
 
 @pytest.mark.parametrize(
@@ -93,8 +88,8 @@ def test_method_defaults_apply_unless_an_option_is_given() -> None:
     [
         ("local-sgd", {"overlap_steps": 3}, "--overlap-steps 3 is not local-sgd, which has 0"),
         ("local-sgd", {"overlap_steps": None}, "--overlap-steps auto is not local-sgd"),
-        ("cocod", {"selection": SelectionKind.SWEEP}, "--selection sweep is not cocod, which has all"),
-        ("sparta", {"local_steps": 4}, "--local-steps 4 is not sparta"),
+        ("mixvr", {"selection": SelectionKind.SWEEP}, "--selection sweep is not mixvr, which has all"),
+        ("mixvr", {"local_steps": 4}, "--local-steps 4 is not mixvr"),
         ("dppf", {"merge": MergeKind.DELAY_CORRECTED}, "--merge is a setting of --method loscar"),
     ],
 )

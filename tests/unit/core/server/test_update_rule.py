@@ -66,8 +66,8 @@ def test_zero_updates_do_not_cause_rescaling() -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"aggregation": Aggregation.MEAN}, {"method": "cocod"}, {"method": "dppf:alpha=0.1"}, {"final": True}],
-    ids=["configured", "cocod", "dppf", "the final round"],
+    [{"aggregation": Aggregation.MEAN}, {"method": "blend"}, {"method": "dppf:alpha=0.1"}, {"final": True}],
+    ids=["configured", "blend", "dppf", "the final round"],
 )
 def test_plain_mean_is_used_where_rescaling_does_not_apply(options: dict[str, Any]) -> None:
     np.testing.assert_allclose(aggregate(EAST, NORTH, **options), (EAST + NORTH) / 2, rtol=1e-6)
