@@ -55,12 +55,15 @@ def loscar(arguments: Sequence[str]) -> list[str]:
     return [sys.executable, "-m", "loscar_cli", *arguments]
 
 
-def run_summary(arguments: Sequence[str], directory: Path) -> dict[str, Any]:
-    """Execute `loscar run` and return its summary. Exit with the run's error message if it fails."""
-    command = loscar(["run", "--json", "--output", str(directory), "--log-level", "warning", *arguments])
+def run_summary(arguments: Sequence[str], directory: Path, *, simulate: bool = False) -> dict[str, Any]:
+    """Execute `loscar run` or `loscar simulate` and return its summary. Exit with its error message if it fails."""
+    name = "simulate" if simulate else "run"
+    command = loscar([name, "--json", "--output", str(directory), "--log-level", "warning", *arguments])
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     if process.returncode:
-        sys.exit(f"loscar run {' '.join(arguments)} ended with status {process.returncode}:\n{process.stderr.strip()}")
+        sys.exit(
+            f"loscar {name} {' '.join(arguments)} ended with status {process.returncode}:\n{process.stderr.strip()}"
+        )
     summary: dict[str, Any] = json.loads(process.stdout)
     return summary
 

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar_lab.report import plots
+from benchmarks import _plots
 from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 
 if TYPE_CHECKING:
@@ -24,11 +24,11 @@ Curve = Sequence[Sequence[float]]
 Result = dict[str, Any]
 
 GRAY = "#777777"
-LOSCAR: dict[str, Any] = {"color": plots.BLUE, "linewidth": 2.4, "zorder": 3}
+LOSCAR: dict[str, Any] = {"color": _plots.BLUE, "linewidth": 2.4, "zorder": 3}
 SINGLE_MACHINE: dict[str, Any] = {"color": GRAY, "linewidth": 2.4, "label": "Single machine"}
-STREAMING_DILOCO: dict[str, Any] = {"color": plots.VERMILLION, "linewidth": 1.3, "linestyle": "-."}
-DILOCO: dict[str, Any] = {"color": plots.GREEN, "linewidth": 1.3, "linestyle": ":"}
-OTHER_SYSTEM: dict[str, Any] = {"color": plots.ORANGE, "linewidth": 1.3, "linestyle": "--"}
+STREAMING_DILOCO: dict[str, Any] = {"color": _plots.VERMILLION, "linewidth": 1.3, "linestyle": "-."}
+DILOCO: dict[str, Any] = {"color": _plots.GREEN, "linewidth": 1.3, "linestyle": ":"}
+OTHER_SYSTEM: dict[str, Any] = {"color": _plots.ORANGE, "linewidth": 1.3, "linestyle": "--"}
 
 FLEET_LABELS = {
     "eight at 1": "8 equal machines",
@@ -102,12 +102,12 @@ def speedup(result: Result) -> Figure:
     """Draw the GPT's speedups as bars, averaged over the seeds."""
     measured = result["speedups"]["gpt"]
     fleets = [fleet for fleet in FLEET_LABELS if measured[fleet]]
-    figure = plots.new_figure(2.9)
+    figure = _plots.new_figure(2.9)
     axes = figure.subplots()
     for row, fleet in enumerate(fleets):
         values = measured[fleet]
         mean = statistics.fmean(values)
-        axes.barh(row, mean, 0.65, color=plots.BLUE)
+        axes.barh(row, mean, 0.65, color=_plots.BLUE)
         label = format_speedup(mean)
         axes.annotate(label, (mean, row), (4, 0), textcoords="offset points", va="center", fontweight="bold")
     axes.barh(len(fleets), 1, 0.65, color=GRAY)
@@ -143,7 +143,7 @@ def race(result: Result) -> Figure:
         "hivemind-tuned": OTHER_SYSTEM | {"label": "Hivemind"},
         "alone": SINGLE_MACHINE,
     }
-    figure = plots.new_figure(3.4)
+    figure = _plots.new_figure(3.4)
     axes = figure.subplots()
     for name, style in styles.items():
         if name in curves:
@@ -160,4 +160,4 @@ CHARTS: dict[str, Callable[[Result], Figure]] = {"speedup": speedup, "race": rac
 
 def draw(name: str, result: Result, path: Path) -> Path:
     """Write the chart of a result to `path`, and return `path`."""
-    return plots.save(CHARTS[name](result), path)
+    return _plots.save(CHARTS[name](result), path)

@@ -1,7 +1,7 @@
 """Draw the plots of the documentation in docs/pictures/.
 
     python benchmarks/plot_docs.py --recorded       redraw the charts of the recorded results; a few seconds
-    python benchmarks/plot_docs.py                  also draw the plots that need `loscar run`; about three minutes
+    python benchmarks/plot_docs.py                  also draw the plots that need a run; about a minute
     python benchmarks/plot_docs.py --only timeline  draw one plot
 
 The charts of the recorded results are defined in `_charts.py`. The other plots are:
@@ -17,15 +17,14 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks import _bench, _charts, figures
+from benchmarks import _bench, _charts, _plots, figures
 from benchmarks.papers.paper import FIGURES, MERGES
-from loscar_cli.run_dir.reader import RecordedRun, load_run
+from loscar_cli.run_dir.reader import read_json_lines, read_loss_curve
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, rounds_to_cover_model, select
-from loscar_lab.report import plots
-from loscar_lab.report.timeline import in_flight_spans, training_spans
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -48,58 +47,79 @@ DENSITY = 0.05
 NUM_SHOWN = 60
 
 
-def run(directory: Path, label: str, *flags: str) -> RecordedRun:
-    """Execute `loscar run` with `directory` as its output, and load the results."""
-    print(f"loscar run {' '.join(flags)}", file=sys.stderr, flush=True)
-    _bench.run_summary([*COMMON_OPTIONS, *flags], directory)
-    run_data = load_run(directory, label)
-    run_data.rounds = {
-        f"{name}, half speed" if name == SLOW_WORKER else name: lines for name, lines in run_data.rounds.items()
-    }
-    return run_data
+Rounds = list[dict[str, Any]]
+"""The records of one worker's log of rounds."""
+
+
+def run(directory: Path, *flags: str, simulate: bool = False) -> Path:
+    """Execute or simulate a run with `directory` as its output, and return that directory."""
+    print(" ".join(flags), file=sys.stderr, flush=True)
+    _bench.run_summary([*COMMON_OPTIONS, *flags], directory, simulate=simulate)
+    return directory
+
+
+def read_rounds(directory: Path) -> dict[str, Rounds]:
+    """Return the log of rounds of each worker, by its label in the plot."""
+    rounds = {}
+    for path in sorted(directory.glob("workers/*.rounds.jsonl")):
+        name = path.name.removesuffix(".rounds.jsonl")
+        rounds[f"{name}, half speed" if name == SLOW_WORKER else name] = read_json_lines(path, {"round"})
+    return rounds
 
 
 def timeline(scratch: Path) -> Figure:
     common = ["--link", TIMELINE_LINK, "--density", "0.05", "--duration", "8s"]
-    return draw_timeline(
-        run(scratch / "overlapped", "LOSCAR", *common), run(scratch / "blocking", "Blocking", *common, *BLOCKING)
-    )
+    runs = {"LOSCAR": run(scratch / "overlapped", *common), "Blocking": run(scratch / "blocking", *common, *BLOCKING)}
+    return draw_timeline({label: read_rounds(directory) for label, directory in runs.items()})
 
 
-def waiting_fraction(lines: list[dict[str, Any]]) -> float:
-    """Return the fraction of the plotted time window that a worker spent waiting, given its log of rounds."""
+def training_spans(lines: Rounds) -> Iterator[tuple[str, float, float]]:
+    """Yield ("compute" or "wait", start, end) for each interval of a worker's training thread."""
+    position_s = 0.0
+    for line in lines:
+        for start, end in sorted(line["waits"]):
+            yield "compute", position_s, start
+            yield "wait", start, end
+            position_s = end
+        yield "compute", position_s, line["merged_s"]
+        position_s = line["merged_s"]
+
+
+def waiting_fraction(lines: Rounds) -> float:
+    """Return the fraction of the plotted time window that a worker spent waiting."""
     first_s, last_s = WINDOW_S
-    waits = [(start, end) for kind, start, end, _ in training_spans(lines) if kind == "wait"]
+    waits = [wait for line in lines for wait in line["waits"]]
     return sum(max(0.0, min(end, last_s) - max(start, first_s)) for start, end in waits) / (last_s - first_s)
 
 
-def draw_timeline(*runs: RecordedRun) -> Figure:
+def draw_timeline(runs: dict[str, dict[str, Rounds]]) -> Figure:
     """Plot each worker's training thread over a few seconds, with its contributions in flight above it."""
     styles: dict[str, dict[str, Any]] = {
-        "compute": {"color": plots.SKY, "label": "Computing"},
-        "wait": {"facecolor": "white", "edgecolor": plots.VERMILLION, "hatch": "/////", "label": "Waiting"},
+        "compute": {"color": _plots.SKY, "label": "Computing"},
+        "wait": {"facecolor": "white", "edgecolor": _plots.VERMILLION, "hatch": "/////", "label": "Waiting"},
     }
-    flight = {"color": plots.ORANGE, "label": "Data in flight"}
-    figure = plots.new_figure(0.75 + sum(0.55 + 0.42 * len(run.rounds) for run in runs))
+    flight = {"color": _plots.ORANGE, "label": "Data in flight"}
+    figure = _plots.new_figure(0.75 + sum(0.55 + 0.42 * len(rounds) for rounds in runs.values()))
     panels = figure.subplots(len(runs), 1, sharex=True)
-    for run_data, axes in zip(runs, panels, strict=True):
-        for row, lines in enumerate(run_data.rounds.values()):
+    for (label, rounds), axes in zip(runs.items(), panels, strict=True):
+        for row, lines in enumerate(rounds.values()):
             for activity, style in styles.items():
-                spans = [(start, end - start) for kind, start, end, _ in training_spans(lines) if kind == activity]
+                spans = [(start, end - start) for kind, start, end in training_spans(lines) if kind == activity]
                 axes.broken_barh(spans, (-row - 0.30, 0.36), linewidth=0.8, **style)
-            spans = [(start, end - start) for _, start, end, _ in in_flight_spans(lines)]
+            sent = [line for line in lines if line["snapshot_s"] is not None]
+            spans = [(line["snapshot_s"], line["received_s"] - line["snapshot_s"]) for line in sent]
             axes.broken_barh(spans, (-row + 0.12, 0.17), linewidth=0.6, **flight)
             merges = [line["merged_s"] for line in lines]
             axes.plot(merges, [-row - 0.12] * len(merges), "|k", markersize=11, markeredgewidth=1.8, label="Merge")
-        idle = max(waiting_fraction(lines) for lines in run_data.rounds.values())
-        axes.set_yticks([-i for i in range(len(run_data.rounds))], list(run_data.rounds))
+        idle = max(waiting_fraction(lines) for lines in rounds.values())
+        axes.set_yticks([-i for i in range(len(rounds))], list(rounds))
         summary = "no worker waits" if idle < 0.001 else f"workers wait for up to {idle:.0%} of the time"
-        axes.set_title(f"{run_data.label}: {summary}", loc="left", fontsize=10, fontweight="bold")
+        axes.set_title(f"{label}: {summary}", loc="left", fontsize=10, fontweight="bold")
         axes.grid(False, axis="y")
         axes.spines["left"].set_visible(False)
     panels[-1].set_xlim(*WINDOW_S)
     panels[-1].set_xlabel("Training time (s)")
-    plots.legend_above(figure)
+    _plots.legend_above(figure)
     return figure
 
 
@@ -107,20 +127,21 @@ def losses(scratch: Path) -> Figure:
     """Plot the test loss of three ways to merge, and mark when LOSCAR reaches the blocking run's final loss."""
     variants = {
         "LOSCAR": (OVERLAPPED, _charts.LOSCAR),
-        "Overwriting merge": ([*OVERLAPPED, "--merge", "overwrite"], plots.style(1) | {"marker": "", "zorder": 4}),
-        "Blocking": (BLOCKING, plots.style(2) | {"marker": ""}),
+        "Overwriting merge": ([*OVERLAPPED, "--merge", "overwrite"], _plots.style(1) | {"marker": "", "zorder": 4}),
+        "Blocking": (BLOCKING, _plots.style(2) | {"marker": ""}),
     }
-    figure = plots.new_figure(3.3)
+    figure = _plots.new_figure(3.3)
     panels = figure.subplots(1, len(DENSITIES), sharey=True)
     for density, axes in zip(DENSITIES, panels, strict=True):
         common = ["--link", LOSSES_LINK, "--density", density, "--duration", f"{LOSSES_S}s", "--eval-every", "1"]
         curves: dict[str, _charts.Curve] = {}
         for number, (label, (flags, style)) in enumerate(variants.items()):
-            evaluations = run(scratch / f"{density}-{number}", label, *common, *flags).evaluations
-            curves[label] = [(e["elapsed_s"], e["loss"]) for e in evaluations if e["elapsed_s"] <= LOSSES_S]
+            # Only a simulation evaluates the mean of the local models, which the merges change.
+            directory = run(scratch / f"{density}-{number}", *common, *flags, simulate=True)
+            curves[label] = [point for point in read_loss_curve(directory) if point.elapsed_s <= LOSSES_S]
             _charts.plot_curve(axes, curves[label], style, label=label)
         _charts.mark_time_saved(axes, curves["LOSCAR"], curves["Blocking"], "Same loss\nafter {:.0f} s,\nnot {:.0f} s")
-        plots.loss_axis(axes, [loss for curve in curves.values() for _, loss in curve], "")
+        _plots.loss_axis(axes, [loss for curve in curves.values() for _, loss in curve], "")
         _charts.label_axes(axes, f"Digits, {float(density):.0%} of the weights per round")
         axes.set_xlim(left=0)
         axes.label_outer()
@@ -131,10 +152,10 @@ def selection(_: Path) -> Figure:
     dimension = 4810  # Number of parameters of the digits task.
     count = num_coordinates_for_density(DENSITY, dimension)
     rounds = rounds_to_cover_model(dimension, count)
-    figure = plots.new_figure(3.3)
+    figure = _plots.new_figure(3.3)
     panels = figure.subplots(1, 2, sharey=True)
     for axes, kind, color in zip(
-        panels, (SelectionKind.SWEEP, SelectionKind.RANDOM), (plots.BLUE, plots.VERMILLION), strict=True
+        panels, (SelectionKind.SWEEP, SelectionKind.RANDOM), (_plots.BLUE, _plots.VERMILLION), strict=True
     ):
         times = [0] * NUM_SHOWN
         for number in range(1, rounds + 1):
@@ -157,18 +178,18 @@ def selection(_: Path) -> Figure:
 
 def paper(_: Path) -> Figure:
     measured = figures.load("paper")["mean_loss"]
-    figure = plots.new_figure(3.2)
+    figure = _plots.new_figure(3.2)
     panels = figure.subplots(1, 2, sharey=True)
     for setting, axes in zip((FIGURES["main"][0], FIGURES["delay"][1]), panels, strict=True):
         for number, (variant, label) in enumerate(zip(MERGES[::-1], MERGE_LABELS, strict=True)):
             losses = measured[str(setting)][variant][1:]
-            axes.plot(range(1, len(losses) + 1), losses, label=label, **{**plots.style(number), "marker": ""})
+            axes.plot(range(1, len(losses) + 1), losses, label=label, **{**_plots.style(number), "marker": ""})
             shown = [
                 (at, values[MERGES.index(variant)])
                 for (metric, at), values in setting.paper.items()
                 if metric == "loss"
             ]
-            axes.plot(*zip(*shown, strict=True), "o", color=plots.style(number)["color"])
+            axes.plot(*zip(*shown, strict=True), "o", color=_plots.style(number)["color"])
         axes.plot([], [], "ok", label="The paper's values")
         axes.set_title(f"a9a with {setting}", loc="left", fontsize=10, fontweight="bold")
         axes.set_xscale("log")
@@ -176,7 +197,7 @@ def paper(_: Path) -> Figure:
         axes.minorticks_off()
         axes.set_xlabel("Round")
     panels[0].set_ylabel("Training loss")
-    plots.legend_above(figure)
+    _plots.legend_above(figure)
     return figure
 
 
@@ -197,7 +218,7 @@ def main() -> int:
         needs_run = name in ("timeline", "losses")
         if arguments.only in (None, name) and not (needs_run and arguments.recorded):
             with tempfile.TemporaryDirectory(prefix="loscar-pictures-") as scratch:
-                print(plots.save(draw(Path(scratch)), arguments.output / f"{name}.png"))
+                print(_plots.save(draw(Path(scratch)), arguments.output / f"{name}.png"))
     return 0
 
 

@@ -1,11 +1,12 @@
 """Claim: overlapping communication with computation saves time on slow links.
 
-Worker processes train digits, a9a and MNIST in real time at density 0.05, over a satellite-like link whose round
-trip is four times as long as the N local steps. Each overlapped, delay-corrected run is paired with a blocking run
-that has the same N, seed and target loss. Target: for each task, the median ratio of overlapped to blocking time to
-the target loss is at most 0.4.
+Simulated workers train digits, a9a and MNIST at density 0.05, over a satellite-like link whose round trip is four
+times as long as the N local steps. The runs are simulated because the claim is about the mean of the local models,
+which `loscar run` does not evaluate. Each overlapped, delay-corrected run is paired with a blocking run that has the
+same N, seed and target loss. Target: for each task, the median ratio of overlapped to blocking time to the target loss
+is at most 0.4.
 
-    python benchmarks/papers/claim_overlap.py --data-dir DIR      about ten minutes
+    python benchmarks/papers/claim_overlap.py --data-dir DIR      a few minutes
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ def measure(task: str, workers: int, target: float, overlap: str, seed: int, ext
         flags += ["--aggregation", "mean"]  # As in the paper.
         flags += ["--link", f"rtt={ROUND_TRIP_MS}ms,rate=10mbit", "--target-loss", str(target)]
         flags += ["--duration", "180s", "--eval-every", "1", "--seed", str(seed), *extra_flags]
-        summary = _bench.run_summary(flags, Path(scratch) / "run")
-    keys = ("seconds_to_target", "wall_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction", "bytes_up")
+        summary = _bench.run_summary(flags, Path(scratch) / "run", simulate=True)
+    keys = ("seconds_to_target", "virtual_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction", "bytes_up")
     return {"task": task, "overlap_steps": overlap, "seed": seed, **{key: summary[key] for key in keys}}
 
 

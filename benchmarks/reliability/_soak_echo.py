@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from loscar_lab.loadtest.echo_baseline import METHOD
+from benchmarks import _echo
 from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 MESSAGE = bytes(850)
@@ -27,7 +27,7 @@ class Echo:
     def __init__(self, streams: int) -> None:
         self._streams = streams
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "loscar_lab.loadtest.echo_baseline"],
+            [sys.executable, _echo.__file__],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -41,7 +41,7 @@ class Echo:
         for _ in range(self._streams):
             channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS)
             self._channels.append(channel)
-            self._calls.append(channel.stream_stream(METHOD)())
+            self._calls.append(channel.stream_stream(_echo.METHOD)())
         await self.round_trips()
 
     async def round_trips(self) -> list[float]:

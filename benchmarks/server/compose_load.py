@@ -104,7 +104,7 @@ def load(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
             done = stack.compose(
                 "run", "--rm", "-T", "--no-deps", "worker", "loadtest", "--server", "server:50051", "--json",
                 "--workers", str(SYNTHETIC_WORKERS), "--params", str(DIMENSION), "--density", str(DENSITY),
-                "--rounds", str(rounds), "--link", case.link, "--no-reference",
+                "--rounds", str(rounds), "--link", case.link,
             )  # fmt: skip
     result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     return {key: result[key] for key in ("rounds", "seconds", "round_ms", "payload_bytes_per_s")}

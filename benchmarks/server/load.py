@@ -23,6 +23,10 @@ from typing import Any
 import numpy as np
 
 from benchmarks import _bench
+from benchmarks._echo import measure_echo
+from loscar_lab.loadtest.runner import message_sizes
+from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
+from loscar_proto.system import event_loops
 
 WORKERS = (4, 16, 64, 256)
 DIMENSION, DENSITY = 25_000_000, 0.001
@@ -44,13 +48,22 @@ def measure(workers: int, rounds: int, *extra_flags: str) -> dict[str, Any]:
     return result
 
 
+def with_echo_baseline(result: dict[str, Any]) -> dict[str, Any]:
+    """Add the CPU time of a gRPC echo server that receives the messages of a load test at the same rate."""
+    sizes = [4 * length for _, _, length in message_sizes(result["coordinates"], MAX_MESSAGE_BYTES)]
+    round_s = result["seconds"] / result["rounds"]
+    echo_ms = 1e3 * event_loops.run(measure_echo(result["workers"], sizes, result["rounds"], round_s))
+    ratio = result["server_cpu_ms_per_contribution"] / echo_ms
+    return {**result, "echo_cpu_ms_per_contribution": round(echo_ms, 4), "cpu_ratio": round(ratio, 3)}
+
+
 def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--rounds", type=int, default=200, help="rounds of each case (default 200)")
     arguments = parser.parse_args()
-    cases = [measure(workers, arguments.rounds) for workers in WORKERS]
+    cases = [with_echo_baseline(measure(workers, arguments.rounds)) for workers in WORKERS]
     link_cases = (4, LINK), (64, LINK), (64, SLOWER_LINK)
-    few, far, slower = (measure(n, arguments.rounds, "--link", link, "--no-reference") for n, link in link_cases)
+    few, far, slower = (measure(n, arguments.rounds, "--link", link) for n, link in link_cases)
     # Fit: server CPU time per round = fixed + slope · workers.
     cpu = [c["server_cpu_ms_per_contribution"] * c["workers"] for c in cases]
     slope, fixed = np.polyfit(WORKERS, cpu, 1)
@@ -69,8 +82,8 @@ def main() -> int:
                 f"{r['p50']:.1f}/{r['p95']:.1f}/{r['p99']:.1f}",
                 f"{case['rounds_per_s']:.1f}",
                 f"{case['server_cpu_ms_per_contribution']:.2f}",
-                "" if case["cpu_ratio"] is None else f"{case['echo_cpu_ms_per_contribution']:.2f}",
-                "" if case["cpu_ratio"] is None else f"{case['cpu_ratio']:.1f}",
+                "" if "cpu_ratio" not in case else f"{case['echo_cpu_ms_per_contribution']:.2f}",
+                "" if "cpu_ratio" not in case else f"{case['cpu_ratio']:.1f}",
                 f"{case['server_peak_bytes'] / 1e6:.0f}",
             ]
         )

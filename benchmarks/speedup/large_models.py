@@ -78,7 +78,7 @@ def run_cell(cell: Cell, steps: int) -> dict[str, Any]:
     task = Characters()
     weight = cell.parameters / sum(parameter.numel() for parameter in new_model().parameters())
     seconds = steps * STEP_S
-    config = RunConfig(seed=0, duration_s=seconds, eval_every=EVAL_EVERY)
+    config = RunConfig(seed=0, duration_s=seconds)
     fleet = Fleet((*[1] * (cell.machines - 1), 0.5))
     if cell == ALONE:
         # The baseline stands for a machine without LOSCAR, which has no outer step.
@@ -94,6 +94,7 @@ def run_cell(cell: Cell, steps: int) -> dict[str, Any]:
         limits=ServerLimits(cell.machines, worker_timeout_s=1e9, round_timeout_s=1e9, sizes=scaled_sizes(weight)),
         max_virtual_s=1e9,
         payload_scale=weight,
+        eval_every=EVAL_EVERY,
     ).run()
     model = task.make_model(config.seed)
     torch.nn.utils.vector_to_parameters(torch.from_numpy(result.global_model.parameters), model.parameters())

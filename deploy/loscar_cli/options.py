@@ -354,21 +354,22 @@ def add_dashboard_option(parser: ArgumentParser) -> None:
     parser.add_argument("--dashboard", metavar="HOST:PORT", help=text)
 
 
-def add_emulated_worker_options(parser: ArgumentParser, *, link: bool = True) -> None:
-    """Declare the number, speed and devices of emulated workers, and their network links unless `link` is false."""
+def add_emulated_worker_options(parser: ArgumentParser, *, eval_every: str | None = None) -> None:
+    """Declare the number, speed and devices of emulated workers, their network links, and the evaluations."""
     group = parser.add_argument_group("workers")
     group.add_argument("--workers", metavar="N", default="4", help="number of workers")
-    if link:
-        text = "emulated link for all workers, or one per worker separated by ;"
-        group.add_argument("--link", metavar="SPEC", default=DefaultOptionValue(DEFAULT_LINK), help=text)
+    text = "emulated link for all workers, or one per worker separated by ;"
+    group.add_argument("--link", metavar="SPEC", default=DefaultOptionValue(DEFAULT_LINK), help=text)
     group.add_argument("--slowdown", metavar="F[,F…]", help="slowdown factor of each worker (default: 1,1,1,2)")
     text = "minimum duration of a step, enforced by sleeping; in a simulation, the simulated duration"
     group.add_argument("--step-time", metavar="TIME", default=DefaultOptionValue("10ms"), help=text)
     text = "device for all or for each worker: cpu, cuda, cuda:1 or auto"
     group.add_argument("--device", metavar="NAME[,NAME…]", default=DefaultOptionValue("cpu"), help=text)
     group.add_argument("--target-loss", metavar="L", help="stop when the model reaches this test loss")
-    text = "test the model every N rounds; 0 disables this (default: 5 with --target-loss, else 0)"
-    group.add_argument("--eval-every", metavar="N", help=text)
+    text = "test the model every N rounds; 0 disables this"
+    if eval_every is None:
+        text += f" (default: {DEFAULT_EVAL_EVERY} with --target-loss, else 0)"
+    group.add_argument("--eval-every", metavar="N", default=eval_every, help=text)
 
 
 def add_tracker_options(parser: ArgumentParser) -> None:

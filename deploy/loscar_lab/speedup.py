@@ -1,12 +1,10 @@
-"""Speedup over the fastest machine alone: measured from two runs, or expected from the benchmark."""
+"""The speedup over the fastest machine alone that the benchmarks suggest for a fleet."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 import numpy as np
-
-from loscar_cli.run_dir.reader import LossCurve, RecordedRun
 
 BENCHMARK_RANGES = (
     (1.0, 1.0, 1.0),
@@ -56,31 +54,3 @@ def describe_expected(low: float, high: float) -> str:
     if high < MIN_USEFUL_SPEEDUP:
         return "none: the fastest machine alone would be about as fast"
     return f"{low:.1f}× to {high:.1f}× over the fastest machine alone"
-
-
-def measured_speedup(run: RecordedRun, alone: RecordedRun, target_loss: float | None = None) -> float | None:
-    """Return the time that `alone` needs to reach a loss, divided by the time that `run` needs.
-
-    The loss is `target_loss` if both runs reach it, and otherwise the lowest loss that both reach.
-
-    Returns:
-        None if the runs have no comparable loss curves.
-    """
-    curve, baseline = run.loss_curve(), alone.loss_curve()
-    if curve is None or baseline is None or curve.what != baseline.what:
-        return None
-    level = max(min(curve.loss), min(baseline.loss))
-    if target_loss is not None:
-        level = max(level, target_loss)
-    run_s, alone_s = _seconds_to(curve, level), _seconds_to(baseline, level)
-    return alone_s / run_s if run_s > 0 else None
-
-
-def _seconds_to(curve: LossCurve, level: float) -> float:
-    """Return when the curve first falls to `level`, interpolated linearly. The curve must reach it."""
-    index = next(i for i, loss in enumerate(curve.loss) if loss <= level)
-    if index == 0:
-        return curve.seconds[0]
-    return float(
-        np.interp(level, [curve.loss[index], curve.loss[index - 1]], [curve.seconds[index], curve.seconds[index - 1]])
-    )

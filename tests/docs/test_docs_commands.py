@@ -102,13 +102,12 @@ SCENARIOS = {
         Step("loscar run", more=f"{SHORT} --output runs/20261121-121520"),
         Step("loscar report runs/20261121-121520"),
         Step(
-            "loscar compare --simulate --task spirals:Spirals --link rtt=200ms,rate=1mbit --target-loss 0.2 "
-            "--duration 40s --repeat 2 --method elastic:Elastic --output runs/comparison",
-            {"--repeat 2": "--repeat 1", "--duration 40s": "--duration 2s"},
+            "loscar compare --simulate --task spirals:Spirals --slowdown 1,1,2,4 --link rtt=200ms,rate=1mbit "
+            "--target-loss 0.1 --output runs/comparison",
+            more="--duration 2s",
         ),
-        Step("loscar report runs/comparison/runs/link1-density0.05-seed0-* --output comparison-report"),
         Step(
-            "loscar loadtest --workers 8,16,32,64 --params 1e6 --density 0.01 --link 200ms --limit 1s --output load",
+            "loscar loadtest --workers 8,16,32,64 --params 1e6 --density 0.01 --link 200ms --limit 1s",
             {"8,16,32,64": "1,2"},
             more="--rounds 5",
         ),

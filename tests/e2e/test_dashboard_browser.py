@@ -322,15 +322,25 @@ def test_nothing_is_wider_than_the_screen(run: DashboardRun, open_url: OpenUrl, 
         assert label == '"state"', "a table cell has no label"
 
 
-def test_a_report_fits_on_a_phone(processes: Processes, open_url: OpenUrl, tmp_path: Path) -> None:
-    simulated = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "6", "--output", str(tmp_path / "run")]
-    assert processes.loscar("simulate", *simulated, cwd=HARNESS).wait() == 0
+def test_saved_report_shows_the_run_without_a_server(
+    processes: Processes, open_url: OpenUrl, activity: PageActivity, tmp_path: Path
+) -> None:
+    flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "100ms", "--duration", "8s"]
+    simulation = processes.loscar(
+        "simulate", *flags, "--eval-every", "5", "--output", str(tmp_path / "run"), cwd=HARNESS
+    )
+    assert simulation.wait() == 0
     assert processes.loscar("report", str(tmp_path / "run")).wait() == 0
-    page = open_url((tmp_path / "run" / "report" / "report.html").as_uri(), "phone")
-    cut = "[...document.querySelectorAll('*')].filter(e => e.clientWidth && e.scrollWidth > e.clientWidth).length"
-    assert page.evaluate(cut) == 0
-    page.evaluate("for (const t of document.querySelectorAll('table')) t.className = ''")
-    assert page.evaluate(cut) > 0, "without their phone styles, the tables should overflow"
+    url = (tmp_path / "run" / "report.html").as_uri()
+    page = open_url(url, "phone")
+    playwright.expect(page.locator("#connection")).to_have_text("saved report of a simulation")
+    assert page.locator("#headline dt").all_inner_texts()[:3] == ["test loss", "test accuracy", "training loss"]
+    assert [page.locator(f"#{chart} polyline").count() for chart in ("test-loss", "loss", "traffic")] == [1, 2, 2]
+    assert page.locator("#workers tbody th").all_inner_texts() == ["w0", "w1"]
+    assert page.locator("#events time").first.inner_text() == "0:08"
+    assert page.locator("#pause").is_hidden()
+    assert page.evaluate("document.documentElement.scrollWidth") <= SIZES["phone"]["width"]
+    assert (activity.errors, activity.requests) == ([], [url])
 
 
 def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -> None:

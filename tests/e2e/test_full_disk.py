@@ -25,7 +25,6 @@ from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_core.errors import LoscarError, ResourceError
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.server.status import RunStatus
-from loscar_lab.report import plots
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system.atomic_files import write_json
@@ -69,12 +68,6 @@ def identity(directory: Path) -> None:
     create_self_signed_certificate(directory / JoinUrlIssuer.IDENTITY_FILE)
 
 
-def plot(directory: Path) -> None:
-    figure = plots.new_figure(2, 3)
-    figure.text(0.1, 0.5, str(np.random.rand()))
-    plots.save(figure, directory / "picture.png")
-
-
 def summary(directory: Path) -> None:
     run = RunDirectory(directory, resume=True)
     run.write_options(Namespace(**{f"option{i}": float(np.random.rand()) for i in range(40)}))
@@ -90,7 +83,7 @@ def evaluation(directory: Path) -> None:
 
 @pytest.mark.parametrize(
     "write",
-    [state, model, results, identity, plot, summary, status, evaluation],
+    [state, model, results, identity, summary, status, evaluation],
     ids=lambda w: w.__name__,
 )
 def test_failed_write_leaves_the_file_unchanged(write: Callable[[Path], None], tmp_path: Path) -> None:

@@ -165,6 +165,7 @@ def test_every_duration_and_size_option_uses_the_common_parser(run_failing: RunF
         ("--slowdown nan", "--slowdown must be a finite number, got 'nan'"),
         ("--step-time fast", "--step-time must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'fast'"),
         ("--target-loss nan", "--target-loss must be a finite number, got 'nan'"),
+        ("--target-loss 1 --eval-every 0", "--target-loss needs evaluations, but --eval-every 0 disables them"),
         ("--batch-size 0", "--batch-size must be at least 1, got '0'"),
         ("--lr nan", "--lr must be a finite number, got 'nan'"),
         ("--device cpu,cpu", "--device must be one value, or one for each of the 4 workers, got 'cpu,cpu'"),
@@ -333,9 +334,6 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
     assert "unknown item 'sloth'" in run_failing(3, "link", "sloth", "--to", UNUSED_ADDRESS)
     assert "--server 'x': expected HOST:PORT" in run_failing(3, "status", "--json", "--server", "x")
     assert not list(tmp_path.iterdir())
-    assert "--churn-every must be greater than 0, got '0s'" in run_failing(
-        3, "simulate", "--churn", "0.1", "--churn-every", "0s"
-    )
     tiny = ["simulate", "--json", "--task", "tiny_task:Tiny"]
     assert "churn must be in [0, 1], got 2" in run_failing(3, *tiny, "--churn", "2")
 
@@ -344,8 +342,6 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
     ("package", "command", "extra"),
     [
         ("torch", "simulate", "worker"),
-        ("matplotlib", "compare", "lab"),
-        ("matplotlib", "report RUN", "lab"),
         ("prometheus-client", "server --metrics 127.0.0.1:0", "metrics"),
         ("prometheus-client", "worker --task digits --metrics 127.0.0.1:0", "metrics"),
         ("tensorboard", "run --report-to tensorboard", "tensorboard"),
@@ -360,9 +356,6 @@ def test_missing_package_error_names_the_extra_to_install(
     monkeypatch.setattr(metadata, "distribution", lambda name: distribution("nothing" if name == package else name))
     monkeypatch.chdir(tmp_path)
     (tmp_path / package).mkdir()  # A directory with the package's name must not count as the package.
-    if "RUN" in command:
-        assert main(["simulate", "--task", "digits", "--workers", "1", "--rounds", "1", "--output", "RUN"]) == 0
-        capsys.readouterr()
     assert main(command.split()) == 3
     needs, hint = capsys.readouterr().err.splitlines()
     assert needs.endswith(f" needs {package}")

@@ -28,7 +28,7 @@ import loscar
 import loscar_cli
 from loscar.tasks import load_task
 from loscar_cli.main import main
-from loscar_cli.run_dir.reader import load_run
+from loscar_cli.run_dir.reader import read_json_lines, read_statuses, read_summary
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, selection_size
@@ -205,15 +205,17 @@ def test_standalone_server_and_workers_write_a_run_directory(processes: Processe
     workers = [processes.loscar("worker", "--name", name, *task, cwd=HARNESS) for name in ("w0", "w1")]
     for process in (*workers, server):
         assert process.wait() == 0, process.err
-    run = load_run(tmp_path / "run")
-    assert run.summary is not None
-    jsonschema.validate(run.summary, json.loads(SCHEMA.read_text(encoding="utf-8")))
-    assert (run.summary["rounds"], run.summary["workers"]) == (4, 2)
-    assert run.metrics[-1]["phase"] == "finished"
-    assert {name: run.results[name]["finished"] for name in run.rounds} == {"w0": True, "w1": True}
-    assert all(len(rounds) == 5 for rounds in run.rounds.values())
+    run_dir = tmp_path / "run"
+    summary = read_summary(run_dir)
+    assert summary is not None
+    jsonschema.validate(summary, json.loads(SCHEMA.read_text(encoding="utf-8")))
+    assert (summary["rounds"], summary["workers"]) == (4, 2)
+    assert read_statuses(run_dir)[-1].phase == "finished"
+    for name in ("w0", "w1"):
+        assert json.loads((run_dir / "workers" / f"{name}.json").read_text())["finished"]
+        assert len(read_json_lines(run_dir / "workers" / f"{name}.rounds.jsonl", {"round"})) == 5
     assert any(name.endswith("running_mean") for name in load_file(tmp_path / "run" / "model.safetensors"))
-    assert "s3cret" not in "".join(path.read_text(errors="replace") for path in run.path.rglob("*") if path.is_file())
+    assert "s3cret" not in "".join(path.read_text(errors="replace") for path in run_dir.rglob("*") if path.is_file())
     again = processes.loscar("server", "--listen", "127.0.0.1:0", "--output", directory)
     assert again.wait() == ConfigError.exit_code
     assert "already contains a run" in again.err
@@ -345,4 +347,4 @@ def test_run_shows_a_progress_bar_and_ends_with_accuracy_and_report(tmp_path: Pa
         terminal.read_until("global model: test accuracy")
         terminal.read_until("the report is")
         assert terminal.wait() == 0, terminal.text
-    assert (tmp_path / "report" / "report.html").is_file()
+    assert (tmp_path / "report.html").is_file()

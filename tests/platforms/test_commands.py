@@ -286,7 +286,7 @@ def test_commands_without_processes_work(machine: Machine) -> None:
     machine.run("plan", "--params", "1M", "--step-time", "100ms")
     machine.run("simulate", "--task", "tiny_task:Tiny", "--workers", "2", "--duration", "2s", "--output", "run")
     machine.run("evaluate", "run/model.safetensors", "--task", "tiny_task:Tiny")
-    machine.run("report", "run", "--output", "report")
+    machine.run("report", "run", "--output", "report.html")
 
 
 def test_server_works_or_names_wsl(machine: Machine) -> None:

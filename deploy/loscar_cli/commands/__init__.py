@@ -107,24 +107,24 @@ COMMAND_GROUPS = {
             examples=("loscar run --workers 2 --duration 1m --link rtt=50ms,rate=20mbit",),
         ),
         "compare": Command(
-            "compare methods and baselines over several seeds",
+            "measure how much faster a fleet trains than its fastest machine",
             main_options=(
                 "--task",
-                "--variants",
                 "--workers",
+                "--slowdown",
                 "--link",
                 "--duration",
-                "--repeat",
+                "--target-loss",
                 "--simulate",
                 "--output",
             ),
-            examples=("loscar compare --simulate --variants overlapped,alone",),
+            examples=("loscar compare --simulate --workers 4 --slowdown 1,1,2,4",),
         ),
         "report": Command(
-            "create an HTML report of one or more runs",
-            main_options=("--output", "--json"),
-            examples=("loscar report runs/first runs/second --output report",),
-            arguments="RUN [RUN ...] [OPTIONS]",
+            "save the dashboard of a recorded run as an HTML file",
+            main_options=("--output",),
+            examples=("loscar report runs/first --output first.html",),
+            arguments="RUN [OPTIONS]",
         ),
         "simulate": Command(
             "simulate a run with many workers in one process",
@@ -133,7 +133,7 @@ COMMAND_GROUPS = {
         ),
         "loadtest": Command(
             "measure how many workers a server can handle",
-            main_options=("--workers", "--params", "--density", "--link", "--limit", "--join", "--output"),
+            main_options=("--workers", "--params", "--density", "--link", "--limit", "--join", "--json"),
             examples=("loscar loadtest --workers 8,32 --params 1M",),
         ),
         "evaluate": Command(

@@ -7,7 +7,6 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from argparse import Namespace
@@ -20,6 +19,8 @@ from loscar_cli.launch.processes import ChildProcess, ChildProcesses
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
 from loscar_cli.options import to_settings
+from loscar_cli.run_dir.reader import read_json_lines
+from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.saved_model import evaluate_model
 from loscar_cli.run_dir.summary import build_summary, format_test_result
 from loscar_cli.run_dir.writer import RunDirectory
@@ -152,7 +153,7 @@ class RunRecorder:
 
     def poll_evaluations(self) -> None:
         """Forward new lines of evaluations.jsonl to the trackers, and check whether the target loss is reached."""
-        for evaluation in self._run_dir.read_evaluations():
+        for evaluation in read_json_lines(self._run_dir.evaluations, {"round", "elapsed_s", "loss"}):
             if evaluation["round"] <= self._evaluated_round:
                 continue
             self._evaluated_round = evaluation["round"]
@@ -400,12 +401,8 @@ def _child_error(text: str, status: int | None) -> LoscarError:
     return error_types.get(status or 0, WorkerFailedError)(text)
 
 
-def execute_run(plan: LocalRunConfig, *, quiet: bool = False) -> dict[str, Any]:
+def execute_run(plan: LocalRunConfig) -> dict[str, Any]:
     """Run training, evaluate the final model, write summary.json, and return the summary.
-
-    Args:
-        plan: Validated options of the run.
-        quiet: If true, print neither progress nor the result.
 
     Raises:
         LoscarError: If the run fails. The run directory contains the logs.
@@ -415,7 +412,7 @@ def execute_run(plan: LocalRunConfig, *, quiet: bool = False) -> dict[str, Any]:
     args = plan.args
     run_dir = RunDirectory(args.output)
     run_dir.write_options(args)
-    progress = StatusDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout), quiet=quiet)
+    progress = StatusDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout))
     trackers = open_trackers(args.report_to or (), run_dir.path, run_dir.path.resolve().name)
     trackers.settings(run_dir.options())
     run = LocalRun(plan, run_dir, progress, trackers)
@@ -437,20 +434,18 @@ def execute_run(plan: LocalRunConfig, *, quiet: bool = False) -> dict[str, Any]:
         raise
     finally:
         trackers.close()
-    if not args.json and not quiet:
+    if not args.json:
         _print_result(plan, run_dir, summary, run.num_final_rounds(summary))
         print(_write_report(run_dir), file=best_effort_stream(sys.stdout), flush=True)
     return summary
 
 
 def _write_report(run_dir: RunDirectory) -> str:
-    """Run `loscar report` on a finished run, and return a line with the report's path or the reason why it failed."""
-    command = [sys.executable, "-m", "loscar_cli", "report", "--json", "--", str(run_dir.path)]
-    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    if result.returncode == 0:
-        return f"the report is {json.loads(result.stdout)['page']}"
-    message_and_hint = [line.removeprefix("loscar: ").strip() for line in result.stderr.splitlines()[-2:]]
-    return f"`loscar report` did not write a report: {'; '.join(message_and_hint)}"
+    """Write the report of a finished run, and return a line with its path or with the reason why there is none."""
+    try:
+        return f"the report is {write_report(run_dir.path)}"
+    except LoscarError as error:  # The model is saved, so the run has still succeeded.
+        return f"there is no report: {error}"
 
 
 def _print_result(plan: LocalRunConfig, run_dir: RunDirectory, summary: dict[str, Any], num_final_rounds: int) -> None:

@@ -84,4 +84,4 @@ class ServerRunWriter:
             log.error("--output: %s", error)
             raise
         else:
-            log.info("the run directory is %s; plot it with `loscar report`", self._run_dir.path)
+            log.info("the run directory is %s; `loscar report` saves its dashboard", self._run_dir.path)

@@ -120,14 +120,6 @@ class RunDirectory:
         """Return the options stored in config.toml."""
         return tomllib.loads(self.config.read_text(encoding="utf-8"))
 
-    def read_evaluations(self) -> list[dict[str, Any]]:
-        """Return the records of evaluations.jsonl, ignoring a last line that is still being written."""
-        try:
-            lines = self.evaluations.read_text(encoding="utf-8").split("\n")[:-1]
-        except FileNotFoundError:
-            return []
-        return [json.loads(line) for line in lines]
-
     def append_evaluation(self, line: dict[str, Any]) -> None:
         with _wrap_write_error(self.evaluations):
             append_to_series(self.evaluations, json.dumps(line) + "\n", "elapsed_s")

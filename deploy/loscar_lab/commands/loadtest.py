@@ -6,7 +6,6 @@ import math
 import sys
 from argparse import ArgumentParser, Namespace
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Any
 
 from loscar_cli import options
@@ -27,8 +26,6 @@ def add_arguments(parser: ArgumentParser) -> None:
     text = "report the largest worker count for which 95 %% of the rounds take less than this"
     parser.add_argument("--limit", metavar="TIME", help=text)
     options.add_dataclass_options(parser, LoadTestOptions, exclude=("workers",))
-    text = "directory for loadtest.json, and for a plot if matplotlib is installed"
-    parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_json_option(parser)
     options.add_client_security(parser)
 
@@ -46,25 +43,19 @@ def run(args: Namespace) -> int:
     is_series = len(counts) > 1 or args.limit is not None
     if is_series and isinstance(args.rounds, options.DefaultOptionValue):
         args.rounds = DEFAULT_SERIES_ROUNDS
-    has_psutil = find_spec("psutil") is not None
-    args.no_reference |= is_series or not has_psutil
     values = [
         options.read_dataclass_options(LoadTestOptions, Namespace(**{**vars(args), "workers": text})) for text in counts
     ]
     plans = [LoadTestOptions(**fields) for fields in sorted(values, key=lambda fields: fields["workers"])]
     if args.server is not None and len(plans) > 1:
         raise ConfigError("--server allows only one value of --workers: each number needs a fresh server")
-    if not has_psutil and args.server is None:
+    if find_spec("psutil") is None and args.server is None:
         print(f"the server's CPU and memory are not measured without psutil; {install_hint('lab')}", file=sys.stderr)
-    if args.output is not None:
-        _create_output_dir(args.output)
     results = event_loops.run(run_load_tests(plans, options.read_client_security(args), limit_s))
     report: dict[str, Any] = results[0]
     if is_series:
         limit = {} if args.limit is None else {"limit_s": limit_s, "max_workers": max_workers_within(results, limit_s)}
         report = {**limit, "tests": results}
-    if args.output is not None:
-        _write_output(args.output, report, results, limit_s)
     if args.json:
         print_json(report)
     elif not is_series:
@@ -72,22 +63,3 @@ def run(args: Namespace) -> int:
     elif args.limit is not None:
         print(format_capacity(results, plans[0].link, limit_s))
     return 0
-
-
-def _create_output_dir(directory: Path) -> None:
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"--output {directory} cannot be written: {error.strerror or error}") from None
-
-
-def _write_output(directory: Path, report: dict[str, Any], results: list[dict[str, Any]], limit_s: float) -> None:
-    """Write the results as JSON, and as a plot if matplotlib is installed."""
-    from loscar_lab.report.plots import load_test_figure, save
-    from loscar_proto.system.atomic_files import write_json
-
-    write_json(directory / "loadtest.json", report)
-    if find_spec("matplotlib") is None:
-        print(f"no plot is written without matplotlib; {install_hint('lab')}", file=sys.stderr)
-    else:
-        save(load_test_figure(results, limit_s), directory / "loadtest.png")

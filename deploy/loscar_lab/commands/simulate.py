@@ -15,18 +15,12 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
 
 if TYPE_CHECKING:
-    from loscar.tasks import Task
     from loscar_lab.simulator.result import SimulationPlan
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument(
-        "--churn", metavar="P", default="0", help="probability that a worker crashes in each churn interval"
-    )
-    parser.add_argument("--churn-every", metavar="TIME", default="10s", help="length of the churn interval")
-    parser.add_argument(
-        "--downtime", metavar="TIME", default="5s", help="time until a new worker replaces a crashed one"
-    )
+    text = "probability that a worker crashes in each 10 s; a new worker replaces it after 5 s"
+    parser.add_argument("--churn", metavar="P", default="0", help=text)
     parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory")
     text = "also write each worker's local model from before the final round to --output"
     parser.add_argument("--keep-models", action="store_true", help=text)
@@ -61,8 +55,8 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan:
-    """Describe the run to simulate from the options, loading the task if none is given. Limits PyTorch to one thread.
+def simulation_plan(args: Namespace) -> SimulationPlan:
+    """Describe the run to simulate from the options, and load its task. This limits PyTorch to one thread.
 
     Raises:
         ConfigError: If an option is invalid, the task is unknown, or its data is missing.
@@ -83,15 +77,10 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
 
     torch.set_num_threads(1)
     batch_sizes = machines.batch_sizes
-    if task is None:
-        if args.download:
-            download_task_data(args)
-        task = load_task(
-            args.task,
-            args.data_dir,
-            batch_size=None if batch_sizes is None else batch_sizes[0],
-            lr=worker_options["lr"],
-        )
+    if args.download:
+        download_task_data(args)
+    batch_size = None if batch_sizes is None else batch_sizes[0]
+    task = load_task(args.task, args.data_dir, batch_size=batch_size, lr=worker_options["lr"])
     return SimulationPlan(
         task,
         config,
@@ -100,11 +89,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
         tuple(worker_options["step_time_s"] * factor for factor in machines.slowdown),
         partition=args.partition,
         target_loss=target_loss,
-        churn=WorkerChurn(
-            options.parse_float("--churn", args.churn),
-            interval_s=options.parse_seconds("--churn-every", args.churn_every, positive=True),
-            downtime_s=options.parse_seconds("--downtime", args.downtime),
-        ),
+        churn=WorkerChurn(options.parse_float("--churn", args.churn)),
         batch_sizes=batch_sizes,
         devices=None if set(machines.devices) == {"cpu"} else machines.devices,
         eval_every=options.read_eval_every(args),

@@ -22,14 +22,12 @@ class LoadTestOptions:
     link: LinkSpec = option(
         LinkSpec(), "emulated link between each worker and the server", "SPEC", parse=LinkSpec.parse
     )
-    pause_s: float = option(0.0, "delay from a commit to a worker's next contribution", "TIME")
     server: str | None = option(
         None,
         "use this fresh server, on this machine or a private network, instead of starting one; start it with "
         "--min-workers N so that it waits for all workers",
         "HOST:PORT",
     )
-    no_reference: bool = option(False, "skip the gRPC echo baseline")
 
     def __post_init__(self) -> None:
         if self.selection in TOP_K_SELECTIONS:

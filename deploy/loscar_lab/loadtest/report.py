@@ -100,11 +100,4 @@ def format_result(result: dict[str, Any]) -> Sequence[str]:
             f"server: {result['server_cpu_ms_per_contribution']:.2f} ms of CPU time per contribution, "
             f"{result['server_peak_bytes'] / 1e6:.0f} MB peak memory (model: {result['model_bytes'] / 1e6:.0f} MB)"
         )
-    if result["echo_ms"] is not None:
-        echo_ms = result["echo_ms"]
-        lines.append(
-            f"gRPC echo baseline: {echo_ms['p50']:.1f} / {echo_ms['p95']:.1f} / {echo_ms['p99']:.1f} ms, "
-            f"{result['echo_cpu_ms_per_contribution']:.2f} ms of CPU time"
-            + (f"; ratio {result['cpu_ratio']:.2f}" if result["cpu_ratio"] is not None else "")
-        )
     return lines

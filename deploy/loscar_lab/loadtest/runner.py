@@ -36,14 +36,12 @@ from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.loadtest.echo_baseline import measure_echo
 from loscar_lab.loadtest.measurement_window import LoadTestCounters, MeasurementWindow
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.rpc.address import format_address, parse_address, parse_server
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
-from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     import psutil
@@ -95,7 +93,7 @@ class SyntheticWorker:
         self._engine.set_anchor(Anchor(test.zeros, NO_BUFFERS, digest=test.digest))
         self._open_round = (0, 0.0)
         self._connection: Connection | None = None
-        self._contribution_timer: asyncio.TimerHandle | None = None
+        self._pending_contribution: asyncio.Handle | None = None
         self._pool = ArrayPool()
 
     async def run(self, address: str) -> None:
@@ -112,8 +110,8 @@ class SyntheticWorker:
             for task in (running, done_event):
                 task.cancel()
             await asyncio.gather(running, done_event, return_exceptions=True)
-            if self._contribution_timer is not None:
-                self._contribution_timer.cancel()
+            if self._pending_contribution is not None:
+                self._pending_contribution.cancel()
 
     def _deliver(self, effects: Sequence[WorkerEffect]) -> None:
         for effect in effects:
@@ -124,8 +122,7 @@ class SyntheticWorker:
             case RoundOpened():
                 self._open_round = effect.plan.round, time.perf_counter()
                 if not effect.contributed:
-                    pause = self._test.options.pause_s
-                    self._contribution_timer = asyncio.get_running_loop().call_later(pause, self._contribute, effect)
+                    self._pending_contribution = asyncio.get_running_loop().call_soon(self._contribute, effect)
             case AggregateUpdate(new_anchor=aggregate) if aggregate.any():
                 raise WorkerFailedError("another worker trains in this run: a load test needs its own run")
             case AggregateUpdate(plan=plan):
@@ -216,12 +213,7 @@ class LoadTest:
                 await self._run_workers(await self._start_links(address, children, Path(scratch)))
             finally:
                 await children.stop_all()
-        baseline = None
-        if not self.options.no_reference:
-            sizes = [4 * length for _, _, length in message_sizes(self._coordinates, MAX_MESSAGE_BYTES)]
-            round_s = self.window.totals.seconds / self.window.rounds
-            baseline = await measure_echo(self.options.workers, sizes, self.window.rounds, round_s)
-        return self._build_result(baseline)
+        return self._build_result()
 
     async def _start_server(self, children: ChildProcesses, directory: Path) -> str:
         options = self.options
@@ -283,17 +275,15 @@ class LoadTest:
     def _coordinates(self) -> int:
         return max(1, round(self.options.density * self.options.num_parameters))
 
-    def _build_result(self, baseline: tuple[float, list[float]] | None) -> dict[str, Any]:
+    def _build_result(self) -> dict[str, Any]:
         options = self.options
         totals = self.window.totals
         seconds = totals.seconds
         times = np.concatenate([np.asarray(w.seconds) for w in self._workers]) * 1e3
         payload = 4 * self._coordinates * (totals.contributions + self.window.rounds * options.workers)
-        cpu_ms = echo_ms = None
+        cpu_ms = None
         if self._server is not None:
             cpu_ms = round(totals.server_cpu_s / max(1, totals.contributions) * 1e3, 4)
-        if baseline is not None:
-            echo_ms = round(1e3 * baseline[0], 4)
         return {
             "workers": options.workers,
             "num_parameters": options.num_parameters,
@@ -303,15 +293,12 @@ class LoadTest:
             "seconds": round(seconds, 3),
             "rounds_per_s": round(self.window.rounds / seconds, 3),
             "contributions": totals.contributions,
-            "round_ms": _percentiles(times),
+            "round_ms": {f"p{p}": round(float(np.percentile(times, p)), 3) for p in PERCENTILES},
             "payload_bytes_per_s": round(payload / seconds),
             "server_cpu_ms_per_contribution": cpu_ms,
             "server_peak_bytes": self._peak_bytes or None,
             "workers_cpu": round(totals.workers_cpu_s / seconds, 3),
             "model_bytes": 4 * options.num_parameters,
-            "echo_cpu_ms_per_contribution": echo_ms,
-            "echo_ms": None if baseline is None else _percentiles(np.asarray(baseline[1]) * 1e3),
-            "cpu_ratio": round(cpu_ms / echo_ms, 3) if cpu_ms and echo_ms else None,
         }
 
 
@@ -324,7 +311,3 @@ async def _start_child(
     if not line:
         raise WorkerFailedError(f"the {child.name} of the load test ended: {child.last_error()}")
     return child, json.loads(line)
-
-
-def _percentiles(values: Any) -> dict[str, float]:
-    return {f"p{p}": round(float(v), 3) for p, v in zip(PERCENTILES, np.percentile(values, PERCENTILES), strict=True)}

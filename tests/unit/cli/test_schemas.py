@@ -32,7 +32,7 @@ REAL = {
 }
 BLOCKING = ["--link", "none", "--overlap-steps", "0", "--local-steps", "4", "--density", "0.5", "--duration", "10m"]
 SIMULATED = {
-    "churn": ["--churn", "0.5", "--churn-every", "1s", "--downtime", "1s", "--eval-every", "5", "--duration", "5s"],
+    "churn": ["--churn", "0.5", "--step-time", "200ms", "--eval-every", "5", "--duration", "25s"],
     "simulated dppf": ["--method", "dppf", "--local-steps", "4", "--rounds", "20", "--target-loss", "2.0"],
 }
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -44,47 +43,41 @@ def test_every_contribution_is_measured(processes: Processes) -> None:
     assert result["model_bytes"] == 80_000
     assert result["server_peak_bytes"] > result["model_bytes"]
     assert result["server_cpu_ms_per_contribution"] > 0
-    assert result["echo_ms"]["p50"] > 0
     lines = format_result(result)
     assert lines[0] == "4 workers, 1,000 of 20,000 coordinates per round, link none"
     assert lines[1].startswith("40 rounds in ")
-    assert len(lines) == 5
+    assert len(lines) == 4
 
 
 @pytest.mark.slow
 def test_link_delay_is_included_in_round_time(processes: Processes) -> None:
-    result = result_of(loadtest(processes, "--rounds", "5", "--link", "rtt=120ms", "--no-reference"))
+    result = result_of(loadtest(processes, "--rounds", "5", "--link", "rtt=120ms"))
     assert result["round_ms"]["p50"] >= 120
-    assert result["echo_ms"] is None
 
 
 def test_capacity_search_works_without_optional_packages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The server's image has neither PyTorch nor psutil nor matplotlib."""
-    for name in ("torch", "psutil", "matplotlib"):
+    """The server's image has neither PyTorch nor psutil."""
+    for name in ("torch", "psutil"):
         monkeypatch.setitem(sys.modules, name, None)
-    flags = ["--params", "20000", "--rounds", "5", "--link", "50ms", "--output", str(tmp_path)]
+    flags = ["--params", "20000", "--rounds", "5", "--link", "50ms", "--json"]
     assert main(["loadtest", "--workers", "4,2", "--limit", "1h", *flags]) == 0
     out, err = capsys.readouterr()
-    assert out == "up to 4 workers at 50 ms: 95 % of the rounds below 60 min; more were not tried\n"
-    psutil_notice, *tests, plot_notice = err.splitlines()
+    psutil_notice, *tests = err.splitlines()
     assert "without psutil" in psutil_notice
-    assert "without matplotlib" in plot_notice
     assert [line.split(":")[0].strip() for line in tests] == ["2 workers", "4 workers"]
-    report = json.loads((tmp_path / "loadtest.json").read_text())
+    report = json.loads(out)
     assert (report["limit_s"], report["max_workers"]) == (3600, 4)
-    assert [(t["workers"], t["rounds"], t["echo_ms"]) for t in report["tests"]] == [(2, 5, None), (4, 5, None)]
+    assert [(t["workers"], t["rounds"]) for t in report["tests"]] == [(2, 5), (4, 5)]
 
 
 @pytest.mark.slow
-def test_clearly_exceeded_limit_stops_load_test_early(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--params", "20000", "--rounds", "1000", "--link", "50ms", "--output", str(tmp_path)]
+def test_clearly_exceeded_limit_stops_load_test_early(capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ["--params", "20000", "--rounds", "1000", "--link", "50ms", "--json"]
     assert main(["loadtest", "--workers", "1,2", "--limit", "20ms", *flags]) == 0
-    assert capsys.readouterr().out.startswith("not even 1 workers at 50 ms: 95 % of the rounds below 20 ms\n")
-    (test,) = json.loads((tmp_path / "loadtest.json").read_text())["tests"]
+    (test,) = json.loads(capsys.readouterr().out)["tests"]
     assert test["rounds"] == 10
-    assert (tmp_path / "loadtest.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_format_capacity_reports_largest_count_within_limit() -> None:
@@ -97,16 +90,20 @@ def test_format_capacity_reports_largest_count_within_limit() -> None:
         "up to 16 workers at 200 ms: 95 % of the rounds below 1 s"
     )
     assert format_capacity(results, LinkSpec(), 0.3) == "not even 8 workers: 95 % of the rounds below 300 ms"
+    assert format_capacity(results, LinkSpec(), 2.0) == (
+        "up to 32 workers: 95 % of the rounds below 2 s; more were not tried"
+    )
     busy = format_capacity([*results, make_result(64, 5000, 1.0)], link, 1.0)
     assert busy.startswith("up to 16 workers at rtt=200ms,rate=20mbit: 95 %")
     assert "The synthetic workers kept 1.0 cores busy" in busy
 
 
 def test_existing_server_can_be_measured(processes: Processes) -> None:
-    server = processes.server("--min-workers", "4", "--density", "0.05", *token_flags("secret"))
-    result = result_of(
-        loadtest(processes, "--server", server.address, *token_flags("secret"), "--rounds", "10", "--no-reference")
-    )
+    token = token_flags("secret")
+    server = processes.server("--min-workers", "4", "--density", "0.05", "--wire-dtype", "int8", *token)
+    result = result_of(loadtest(processes, "--server", server.address, *token, "--rounds", "10"))
+    status = processes.loscar("status", "--json", "--server", server.address, *token)
+    assert result_of(status)["bytes_in"] > 1000 * result["contributions"], "zeros must be sent at full size"
     assert result["rounds"] == 10
     assert result["server_cpu_ms_per_contribution"] is None
     wait_until(lambda: "load-" in server.err and "left: finished" in server.err, "the workers leave cleanly")
@@ -114,16 +111,10 @@ def test_existing_server_can_be_measured(processes: Processes) -> None:
     assert server.wait() == 0
 
 
-def test_contributions_have_realistic_size(processes: Processes) -> None:
-    server = processes.server("--min-workers", "4", "--density", "0.05", "--wire-dtype", "int8")
-    result = result_of(loadtest(processes, "--server", server.address, "--rounds", "10", "--no-reference"))
-    assert status_of(server.address).bytes_in > 1000 * result["contributions"]
-
-
 @pytest.mark.slow
 def test_run_that_ends_too_early_is_an_error(processes: Processes) -> None:
     server = processes.server("--min-workers", "4", "--density", "0.05", "--rounds", "5", "--final-round", "none")
-    process = loadtest(processes, "--server", server.address, "--rounds", "50", "--no-reference")
+    process = loadtest(processes, "--server", server.address, "--rounds", "50")
     assert process.wait() == 20
     assert "the run ended after 5 rounds, before enough were measured" in process.err
     assert status_of(server.address).phase == "finished"

@@ -3,35 +3,36 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
 from loscar.tasks import load_task
-from loscar_cli.main import main
+from loscar_cli.main import build_parser, main
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
-from loscar_lab.simulator.simulator import SimulationPlan
+from loscar_lab.commands.simulate import simulation_plan
+from loscar_lab.simulator.result import WorkerChurn
+from loscar_lab.simulator.simulator import SimulationPlan, execute
 from loscar_netem.link_spec import parse_links
 
 TINY = ["simulate", "--task", "tiny_task:Tiny", "--workers", "2"]
 
 
-@pytest.fixture(autouse=True, scope="module")
-def _restore_num_threads() -> Any:
-    before = torch.get_num_threads()
-    yield
-    torch.set_num_threads(before)
-
-
 def simulate(capsys: pytest.CaptureFixture[str], *flags: str) -> dict[str, Any]:
     """Run a short simulation and return its summary."""
-    assert main([*TINY, "--rounds", "8", "--json", *flags]) == 0
+    assert main([*TINY, "--rounds", "8", "--step-time", "40ms", "--json", *flags]) == 0
     summary: dict[str, Any] = json.loads(capsys.readouterr().out)
     return summary
+
+
+def simulate_churn(churn: WorkerChurn, *flags: str) -> dict[str, Any]:
+    """Run a simulation with shorter intervals of churn than the command line offers, and return its summary."""
+    args = build_parser("simulate").parse_args([*TINY, *flags])
+    return execute(replace(simulation_plan(args), churn=churn), args)
 
 
 def read_jsonl(path: Path) -> list[dict[str, Any]]:
@@ -133,19 +134,21 @@ def test_plan_requires_one_value_per_worker() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
-def test_new_worker_contributes_to_open_round(seed: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_new_worker_contributes_to_open_round(seed: int) -> None:
     """A new worker that ignored the open round would delay it by the two minutes of `--round-timeout`."""
-    flags = ["--workers", "8", "--seed", str(seed), "--churn", "0.1", "--churn-every", "1s", "--downtime", "700ms"]
+    flags = ["--workers", "8", "--seed", str(seed)]
     flags += ["--density", "0.05", "--wire-dtype", "float32", "--sync-interval", "250ms"]
-    summary = simulate(capsys, *flags, "--rounds", "25", "--slowdown", "2")
+    summary = simulate_churn(
+        WorkerChurn(0.1, interval_s=1.0, downtime_s=0.7), *flags, "--rounds", "25", "--slowdown", "2"
+    )
     assert summary["deaths"] > 2
     assert summary["virtual_seconds"] < 20
 
 
-def test_workers_dead_at_end_are_not_marked_finished(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_workers_dead_at_end_are_not_marked_finished(tmp_path: Path) -> None:
     out = tmp_path / "out"
-    flags = ["--workers", "6", "--churn", "0.3", "--churn-every", "500ms", "--downtime", "10m", "--duration", "4s"]
-    summary = simulate(capsys, *flags, "--rounds", "1000", "--output", str(out))
+    flags = ["--workers", "6", "--duration", "4s", "--step-time", "50ms", "--output", str(out)]
+    summary = simulate_churn(WorkerChurn(0.3, interval_s=0.5, downtime_s=600.0), *flags)
     results = [json.loads((out / "workers" / f"w{i}.json").read_text()) for i in range(6)]
     dead = [f for f in results if not f["finished"]]
     assert len(dead) == summary["deaths"]

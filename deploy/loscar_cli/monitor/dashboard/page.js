@@ -7,6 +7,9 @@
   const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
   const pollIntervalMs = () => (reducedMotion.matches ? 5000 : 1000);
 
+  /** The final state of a recorded run if `loscar report` has saved this page, and null on a live dashboard. */
+  const saved = $("saved-state") && JSON.parse($("saved-state").textContent);
+
   // --- State ---
 
   const state = { instance: "", sample: 0, now: 0, reply: null, traces: new Map(), traffic: [], events: [] };
@@ -39,7 +42,7 @@
 
   // --- Polling ---
 
-  let token = takeTokenFromUrl() || sessionStorage.getItem("loscar-token") || "";
+  let token = saved ? "" : takeTokenFromUrl() || sessionStorage.getItem("loscar-token") || "";
   let timer = 0;
   let paused = false;
   let polling = false;
@@ -53,7 +56,7 @@
 
   async function poll() {
     clearTimeout(timer);
-    if (polling || paused || document.hidden) return;
+    if (saved || polling || paused || document.hidden) return;
     polling = true;
     try {
       await pollOnce();
@@ -145,6 +148,7 @@
 
   const pad = (n) => String(n).padStart(2, "0");
   const formatClock = (s) => {
+    if (saved) return time(Math.max(0, s)); // A recorded run has run times instead of clock times.
     const t = new Date(s * 1000);
     return `${pad(t.getHours())}:${pad(t.getMinutes())}:${pad(t.getSeconds())}`;
   };
@@ -221,7 +225,8 @@
 
   function show() {
     $("login").hidden = true;
-    $("page").hidden = $("pause").hidden = false;
+    $("page").hidden = false;
+    $("pause").hidden = saved !== null;
     const { run } = state.reply;
     document.title = `${run.phase}${run.done === null ? "" : ` · ${Math.floor(100 * run.done)}%`} · LOSCAR`;
     setText($("run-id"), `run ${run.name}`);
@@ -234,6 +239,7 @@
     showConnectionHelp();
     for (const part of document.querySelectorAll(".work")) part.hidden = !state.traces.size;
     showTimelines();
+    showTestLosses();
     showLosses();
     showTraffic();
     showWorkers();
@@ -246,8 +252,9 @@
   function showSummary() {
     const { summary } = state.reply;
     setText($("phase"), [summary.phase, summary["run time"]].filter(Boolean).join(" · "));
-    const names = HEADLINE.filter((name) => name in summary);
-    showTiles($("headline"), Object.fromEntries(names.map((name) => [name, summary[name]])));
+    const names = HEADLINE.filter((name) => name in summary && !(saved && name === "progress"));
+    const tiles = Object.fromEntries(names.map((name) => [saved && name === "loss" ? "training loss" : name, summary[name]]));
+    showTiles($("headline"), { ...saved?.report.tiles, ...tiles });
   }
 
   function showTiles(list, tiles) {
@@ -280,7 +287,7 @@
     const first = Math.min(...[...state.traces.values()].filter((t) => t.marks.length).map((t) => t.marks[0][1]));
     const seconds = [30, 60].find((s) => state.now - first < s) || state.reply.window_s;
     const ago = [3, 2, 1].map((third) => (third * seconds) / 3).map((s) => (s % 60 ? `${s} s` : `${s / 60} min`));
-    const labels = [`${ago[0]} ago`, ago[1], ago[2], "now"];
+    const labels = [`${ago[0]} ${saved ? "before the end" : "ago"}`, ago[1], ago[2], saved ? "end" : "now"];
     syncChildren($("ago"), labels, (text) => el("span", {}, text));
     return seconds;
   }
@@ -532,6 +539,12 @@
     for (const s of drawn) setText(key.get(s.name).lastChild, `${s.name} ${compact.format(s.points.at(-1)[1])}${s.note || ""}`);
   }
 
+  function showTestLosses() {
+    const points = saved ? saved.report.test_losses : [];
+    $("test-loss-card").hidden = !points.length;
+    if (points.length) chart($("test-loss"), "Test loss over run time", [{ name: "test loss", points }], { log: true });
+  }
+
   function showLosses() {
     const series = [...state.traces]
       .map(([name, t]) => ({ name, points: t.losses.map((p) => [p[1], p[2]]), note: t.present ? "" : " (left)" }))
@@ -588,7 +601,8 @@
       const e = shown.find((event) => event.key === key);
       const text = el("span", { class: e.kind === "left" && !e.expected ? "bad" : "" }, e.text,
         el("span", { class: "muted" }, ` · round ${e.round}`));
-      return el("li", {}, el("time", { datetime: new Date(e.time * 1000).toISOString() }, formatClock(e.time)), text);
+      const datetime = saved ? `${Math.round(Math.max(0, e.time))}s` : new Date(e.time * 1000).toISOString();
+      return el("li", {}, el("time", { datetime }, formatClock(e.time)), text);
     });
     const older = state.events.length - shown.length;
     $("older").hidden = older <= 0;
@@ -602,5 +616,9 @@
     resizeFrame = requestAnimationFrame(() => state.reply && !$("page").hidden && show());
   });
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => state.reply && show());
-  poll();
+  if (saved) {
+    applyUpdate(saved);
+    show();
+    setConnectionStatus(saved.report.note, false);
+  } else poll();
 })();

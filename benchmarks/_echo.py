@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from itertools import starmap
 from typing import Any
 
 import grpc
+import psutil
 
 from loscar_proto.rpc.channel import CLIENT_OPTIONS, SERVER_OPTIONS
 from loscar_proto.system import event_loops
@@ -23,9 +23,9 @@ async def _echo(_: Any, context: Any) -> None:
         await context.write(data)
 
 
-async def serve_streams(handler: Callable[[Any, Any], Awaitable[None]]) -> None:
-    """Serve `METHOD` with a bidirectional stream handler until standard input closes. Prints the port first."""
-    handlers = {"Echo": grpc.stream_stream_rpc_method_handler(handler)}
+async def _serve() -> None:
+    """Print the port, and serve `METHOD` until standard input closes."""
+    handlers = {"Echo": grpc.stream_stream_rpc_method_handler(_echo)}
     server = grpc.aio.server(options=SERVER_OPTIONS)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("loscar.v1.Echo", handlers),))
     port = server.add_insecure_port("127.0.0.1:0")
@@ -48,9 +48,7 @@ async def round_trip(call: Any, payloads: Sequence[bytes]) -> None:
     await sending
 
 
-async def measure_echo(
-    streams: int, message_sizes: list[int], rounds: int, round_s: float
-) -> tuple[float, list[float]]:
+async def measure_echo(streams: int, message_sizes: list[int], rounds: int, round_s: float) -> float:
     """Start an echo server, and measure it with the traffic of a load test.
 
     Args:
@@ -61,12 +59,11 @@ async def measure_echo(
             wakes the process costs more than a message in a burst.
 
     Returns:
-        The echo server's CPU seconds per stream and round, and the duration of every round trip in seconds.
+        The echo server's CPU seconds per stream and round.
     """
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        "-m",
-        "loscar_lab.loadtest.echo_baseline",
+        __file__,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -80,25 +77,20 @@ async def measure_echo(
             calls.append(channels[-1].stream_stream(METHOD)())
         payloads = [bytes(size) for size in message_sizes]
 
-        async def timed_round_trip(index: int, call: Any) -> float:
+        async def staggered_round_trip(index: int, call: Any) -> None:
             await asyncio.sleep(round_s * index / streams)
-            started = time.perf_counter()
             await round_trip(call, payloads)
-            return time.perf_counter() - started
 
-        await asyncio.gather(*starmap(timed_round_trip, enumerate(calls)))  # Warm up connections and buffers.
-        import psutil
-
+        await asyncio.gather(*starmap(staggered_round_trip, enumerate(calls)))  # Warm up connections and buffers.
         echo_process = psutil.Process(process.pid)
         before = echo_process.cpu_times()
-        seconds: list[float] = []
         for _ in range(rounds):
-            seconds += await asyncio.gather(*starmap(timed_round_trip, enumerate(calls)))
+            await asyncio.gather(*starmap(staggered_round_trip, enumerate(calls)))
         after = echo_process.cpu_times()
         cpu_s = after.user + after.system - before.user - before.system
         for call in calls:
             call.cancel()
-        return cpu_s / (rounds * streams), seconds
+        return cpu_s / (rounds * streams)
     finally:
         for channel in channels:
             await channel.close()
@@ -112,4 +104,4 @@ async def measure_echo(
 
 
 if __name__ == "__main__":
-    event_loops.run(serve_streams(_echo))
+    event_loops.run(_serve())

@@ -1,0 +1,87 @@
+"""Saves the dashboard page of a recorded run as one self-contained HTML file.
+
+The statuses in metrics.jsonl are replayed into the dashboard's history, which is embedded in the page together with the
+style sheet and the script.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from importlib import resources
+from pathlib import Path
+from typing import Any
+
+from loscar_cli.monitor import dashboard
+from loscar_cli.monitor.dashboard.history import DownsampledSeries, StatusHistory
+from loscar_cli.run_dir.reader import load_options, read_loss_curve, read_statuses, read_summary
+from loscar_cli.strict_json import dumps
+from loscar_core.errors import ConfigError, ResourceError
+from loscar_core.server.status import RunStatus
+from loscar_proto.system.atomic_files import write_atomic
+
+
+def write_report(run_dir: Path, page: Path | None = None) -> Path:
+    """Write the report of a finished or unfinished run to `page`, by default report.html in `run_dir`, and return it.
+
+    Raises:
+        DataMissingError: If `run_dir` is not a run directory.
+        ConfigError: If one of its files is malformed, or the run has not started.
+        ResourceError: If the page cannot be written.
+    """
+    page = page or run_dir / "report.html"
+    html = _render_page(_build_state(run_dir))
+    try:
+        write_atomic(page, html)
+    except OSError as error:
+        raise ResourceError(f"{page} cannot be written: {error.strerror or error}") from None
+    return page
+
+
+def _build_state(run_dir: Path) -> dict[str, Any]:
+    """Return the dashboard's state at the end of the run, with the test results under the key "report"."""
+    options = load_options(run_dir)
+    statuses = [status for status in read_statuses(run_dir) if status.elapsed_s >= 0]
+    if not statuses:
+        raise ConfigError(f"{run_dir} has no metrics of a started run: there is nothing to report")
+    state = _replay(statuses)
+    state["run"]["name"] = run_dir.resolve().name
+
+    summary = read_summary(run_dir) or {}
+    tiles = {}
+    if summary.get("loss") is not None:
+        tiles["test loss"] = f"{summary['loss']:.4f}"
+    if summary.get("accuracy") is not None:
+        tiles["test accuracy"] = f"{summary['accuracy']:.1%}"
+    test_losses = DownsampledSeries()
+    for point in read_loss_curve(run_dir):
+        test_losses.add([point.elapsed_s, point.loss])
+    note = "saved report of a simulation" if "churn" in options else "saved report"
+    if statuses[-1].phase != "finished":
+        note += "; the run had not finished"
+    return {**state, "report": {"note": note, "tiles": tiles, "test_losses": test_losses.points}}
+
+
+def _replay(statuses: list[RunStatus]) -> dict[str, Any]:
+    """Return the state that the dashboard would have after `statuses`, with run times in place of clock times."""
+    now_s = 0.0
+    history = StatusHistory(clock=lambda: now_s)
+    previous = statuses[0]
+    for status in statuses:
+        now_s = max(now_s, status.elapsed_s)  # A run that resumes from a checkpoint goes back in run time.
+        # The workers leave when the run finishes, and the final round distorts their shares of the work.
+        members = previous.members if status.phase == "finished" else status.members
+        previous = replace(status, members=members)
+        history.add(previous, now_s)
+    return history.since(0)
+
+
+def _render_page(state: dict[str, Any]) -> str:
+    files = resources.files(dashboard)
+    html, css, script = (files.joinpath(f"page.{suffix}").read_text("utf-8") for suffix in ("html", "css", "js"))
+    # Workers choose their own names, and "</script>" in a name would end the element.
+    data = dumps(state).replace("<", "\\u003c")
+    html = html.replace('<link rel="stylesheet" href="page.css">', f"<style>\n{css}</style>")
+    html = html.replace('<script src="page.js" defer></script>\n', "")
+    # An inline script cannot be deferred, so it must follow the elements that it uses.
+    scripts = f'<script id="saved-state" type="application/json">{data}</script>\n<script>\n{script}</script>\n'
+    return html.replace("</body>", f"{scripts}</body>")

@@ -1,1 +1,0 @@
-"""`loscar compare`: runs several methods side by side."""

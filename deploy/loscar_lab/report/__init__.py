@@ -1,1 +1,0 @@
-"""`loscar report`: plots and HTML reports of finished runs."""
