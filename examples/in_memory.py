@@ -69,4 +69,4 @@ if __name__ == "__main__":
     workers = [Worker("a", 1), Worker("b", 2), Worker("c", 6)]
     print(f"{run(workers, 200):.1f} s")
     for worker in workers:
-        print(worker.engine.name, worker.x.round(1))
+        print(worker.engine.membership.name, worker.x.round(1))

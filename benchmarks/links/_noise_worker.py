@@ -35,7 +35,7 @@ def main(address: str, index: str, parameters: str, max_bandwidth: str | None = 
             model[0].data.add_(noise)
             session.step()
             time.sleep(STEP_S)
-    result = {"seconds": time.monotonic() - started_s, "reconnects": session.reconnects}
+    result = {"seconds": time.monotonic() - started_s, "reconnects": session.status.reconnects}
     print(json.dumps(result | {"checksum": zlib.crc32(model[0].data.numpy())}), flush=True)
 
 

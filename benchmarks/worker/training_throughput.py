@@ -149,11 +149,11 @@ def train(case: str, pairs: int, seconds: float) -> None:
                 warm_end = time.perf_counter() + max(1.0, seconds / 5)
                 while time.perf_counter() < warm_end:
                     session.step(loss=step())
-                rounds, overhead, idle = len(merged), session.overhead_s, session.idle_s
+                rounds, overhead, idle = len(merged), session.status.overhead_s, session.status.idle_s
                 pair["with"] = segment(session)
                 pair["rounds_per_s"] = (len(merged) - rounds) / seconds
-                pair["overhead_fraction"] = (session.overhead_s - overhead) / seconds
-                pair["idle_fraction"] = (session.idle_s - idle) / seconds
+                pair["overhead_fraction"] = (session.status.overhead_s - overhead) / seconds
+                pair["idle_fraction"] = (session.status.idle_s - idle) / seconds
                 session.close()
         pair["after"] = segment()
         results.append(pair)

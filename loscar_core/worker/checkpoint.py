@@ -49,17 +49,19 @@ def export_worker(engine: WorkerStateMachine) -> SavedWorker:
     Raises:
         ConfigError: If the worker has not joined a run yet.
     """
-    if engine.config is None or not engine.initialized:
+    if engine.run.config is None or not engine.run.initialized:
         raise ConfigError("a session's state can be saved only after it has joined a run")
-    elapsed_s = max(0.0, engine.elapsed_s)
+    elapsed_s = max(0.0, engine.progress.elapsed_s)
     return SavedWorker(
-        state=SavedState(engine.run_id, engine.term, engine.config, engine.layout, engine.anchor, None, elapsed_s),
-        name=engine.name,
-        secret=engine.secret,
-        slot=engine.slot,
+        state=SavedState(
+            engine.run.run_id, engine.progress.term, engine.run.config, engine.layout, engine.anchor, None, elapsed_s
+        ),
+        name=engine.membership.name,
+        secret=engine.membership.secret,
+        slot=engine.membership.slot,
         contribution_log=engine.contribution_log,
-        term_start_s=engine.term_start_s,
-        bytes_up=engine.bytes_up,
+        term_start_s=engine.progress.term_start_s,
+        bytes_up=engine.builder.bytes_up,
         bytes_down=engine.bytes_down,
     )
 
@@ -74,7 +76,7 @@ def import_worker(engine: WorkerStateMachine, saved: SavedWorker) -> None:
     """
     state = saved.state
     require_same_layout(state.layout, engine.layout)
-    if engine.run_id and engine.run_id != state.run_id:
+    if engine.run.run_id and engine.run.run_id != state.run_id:
         raise RunMismatchError(f"the saved state belongs to run {state.run_name}, not to the requested run")
     if len(saved.secret) != INCARNATION_ID_BYTES:
         raise MalformedMessageError(f"the saved secret must have {INCARNATION_ID_BYTES} bytes, got {len(saved.secret)}")

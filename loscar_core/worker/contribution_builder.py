@@ -38,9 +38,6 @@ class ContributionBuilder:
         self.message_bytes = message_bytes
         self.bytes_up = bytes_up
 
-    def set_message_bytes(self, message_bytes: int) -> None:
-        self.message_bytes = message_bytes
-
     def build(
         self,
         open_round: WorkerRound,

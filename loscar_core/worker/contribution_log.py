@@ -113,9 +113,6 @@ class ContributionRecord:
                     message.term, message.round, bucket.index, message.offset + start, values, message.checksum
                 )
 
-    def set_async_applied_round(self, round_: int) -> None:
-        self.async_applied = round_
-
     def encoded_values(self, mask: int = -1) -> EncodedVector:
         """Return the sent values in their wire dtype, with 0 outside the buckets whose bit is set in `mask`."""
         vector = EncodedVector(self.plan.wire_dtype)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from loscar_core.protocol.messages import Ready, WorkerMessage
-from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.worker_identity import make_incarnation_id
 
@@ -18,7 +17,6 @@ class Membership:
         name: Name of the worker.
         incarnation: ID of this process, 16 bytes.
         secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
-        shard: The shard of the model that this engine synchronizes.
         requested_slot: Slot to request in the first hello, or None for any.
         slot: Slot that the server assigned; -1 before the first welcome.
         predecessor_may_be_active: Whether the worker was resumed from a checkpoint, and the process that saved it may
@@ -28,7 +26,6 @@ class Membership:
     name: str
     incarnation: bytes
     secret: bytes
-    shard: Shard
     requested_slot: int | None
     slot: int = -1
     predecessor_may_be_active: bool = False
@@ -40,9 +37,6 @@ class Membership:
         """The worker index to request on connecting: the last assigned one, or else the one that the user requested."""
         return self.slot if self.slot >= 0 else self.requested_slot
 
-    def assign_slot(self, slot: int) -> None:
-        self.slot = slot
-
     def resume(self, name: str, secret: bytes, slot: int) -> None:
         """Take over a worker's name, secret and index from its checkpoint, and derive a new process ID for it."""
         self.name = name
@@ -50,10 +44,6 @@ class Membership:
         self.slot = slot
         self.incarnation = make_incarnation_id(secret, self.incarnation[-4:])
         self.predecessor_may_be_active = True
-
-    def on_previous_process_replaced(self) -> None:
-        """Record that the process that saved the checkpoint cannot contribute to any further round."""
-        self.predecessor_may_be_active = False
 
     def delay_ready_message(self) -> None:
         """Hold back the Ready message, after which rounds wait for this worker, until `release_ready_message`."""

@@ -56,9 +56,6 @@ class JoinedRun:
         self.config = config
         self.initialized = True
 
-    def mark_initialized(self) -> None:
-        self.initialized = True
-
     def detect_restart(self, welcome: Welcome) -> None:
         """Set `was_restarted` if the server's welcome shows a rollback or extension, and drop any older stop
         request.
@@ -98,9 +95,6 @@ class JoinedRun:
         self.welcome = welcome
         if self.trusts_config_of(welcome):
             self.config = welcome.config
-
-    def set_stop_request(self, request: StopRun) -> None:
-        self.stop_request = request
 
 
 @dataclass(slots=True)
@@ -164,6 +158,3 @@ class RunProgress:
             self.term_start_s = elapsed_s
         self.elapsed_s = elapsed_s
         self.sync_interval_s = sync_interval_s
-
-    def set_global_round(self, round_: int) -> None:
-        self.global_round = round_

@@ -30,7 +30,7 @@ from loscar_core.errors import (
     RunMismatchError,
 )
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
+from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound
 from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
@@ -83,7 +83,6 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.membership import Membership
 from loscar_core.worker.reconcile_contributions import (
     PreviousProcessState,
@@ -99,8 +98,7 @@ from loscar_core.worker.transfer_monitor import TransferMonitor
 class WorkerStateMachine:
     """A state machine without I/O that turns the server's messages into a worker's replies and model updates.
 
-    There is one for each shard (server) of a run. Other modules may read its attributes, but only its methods change
-    them.
+    A worker has one for each server. The module's docstring lists its components, which are public attributes.
 
     Args:
         name: Name of the worker.
@@ -144,6 +142,7 @@ class WorkerStateMachine:
         array_pool: ArrayPool | None = None,
     ) -> None:
         self.layout = layout
+        self.shard = shard
         self.sizes = sizes
         self.array_pool = array_pool or ArrayPool()
         if isinstance(vector, UnreadParameters):
@@ -156,89 +155,11 @@ class WorkerStateMachine:
         self.plan: RoundPlan | None = None
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
-        self._membership = Membership(name, incarnation, secret, shard, requested_slot=slot)
-        self._run = JoinedRun(run_id, finished_run_marker)
-        self._progress = RunProgress()
+        self.membership = Membership(name, incarnation, secret, requested_slot=slot)
+        self.run = JoinedRun(run_id, finished_run_marker)
+        self.progress = RunProgress()
         self._resend_from: tuple[int, ...] = ()
-        self._builder = ContributionBuilder(layout, sizes.message_bytes)
-
-    # --- Read-only state, documented in the classes that own it ---------------------------------------------
-
-    @property
-    def name(self) -> str:
-        return self._membership.name
-
-    @property
-    def incarnation(self) -> bytes:
-        return self._membership.incarnation
-
-    @property
-    def secret(self) -> bytes:
-        return self._membership.secret
-
-    @property
-    def shard(self) -> Shard:
-        return self._membership.shard
-
-    @property
-    def slot(self) -> int:
-        return self._membership.slot
-
-    @property
-    def previous_process_may_be_running(self) -> bool:
-        return self._membership.predecessor_may_be_active
-
-    @property
-    def run_id(self) -> bytes:
-        return self._run.run_id
-
-    @property
-    def accepts_any_run(self) -> bool:
-        return self._run.accepts_any_run
-
-    @property
-    def welcome(self) -> Welcome | None:
-        return self._run.welcome
-
-    @property
-    def config(self) -> RunConfig | None:
-        return self._run.config
-
-    @property
-    def initialized(self) -> bool:
-        return self._run.initialized
-
-    @property
-    def term(self) -> int:
-        return self._progress.term
-
-    @property
-    def term_start_s(self) -> float:
-        return self._progress.term_start_s
-
-    @property
-    def elapsed_s(self) -> float:
-        return self._progress.elapsed_s
-
-    @property
-    def pending_workers(self) -> int:
-        return self._progress.pending_workers
-
-    @property
-    def global_steps(self) -> int:
-        return self._progress.global_steps
-
-    @property
-    def rounder(self) -> LowPrecisionRounder:
-        return self._builder.rounder
-
-    @property
-    def message_bytes(self) -> int:
-        return self._builder.message_bytes
-
-    @property
-    def bytes_up(self) -> int:
-        return self._builder.bytes_up
+        self.builder = ContributionBuilder(layout, sizes.message_bytes)
 
     @property
     def memory_policy(self) -> MemoryPolicy:
@@ -248,13 +169,7 @@ class WorkerStateMachine:
     @property
     def last_round(self) -> int:
         """Last known round of the run. A straggler numbers its own asynchronous rounds separately from it."""
-        return self._progress.global_round or self.anchor.position.round
-
-    @property
-    def run_finished(self) -> bool:
-        """Whether the run has ended; its final model may still be arriving. Any thread may read it."""
-        plan = self.plan
-        return plan is not None and plan.kind is RoundKind.END
+        return self.progress.global_round or self.anchor.position.round
 
     @property
     def download_progress(self) -> float:
@@ -267,15 +182,10 @@ class WorkerStateMachine:
             return 0.0
         return sum(open_round.filled) / max(1, sum(bucket.size for bucket in open_round.buckets))
 
-    def run_progress(self, elapsed_s: float, steps: int) -> float | None:
-        """Return the completed fraction of the run at this run time and step count; None if its length is unknown."""
-        config = self._run.config
-        return None if config is None else config.progress(self.last_round, elapsed_s, steps)
-
     @property
     def _may_switch_run(self) -> bool:
         """Whether the worker may join another run, such as that of a restarted server, because it loses nothing."""
-        return self._run.accepts_any_run and self.anchor.position.round == 0
+        return self.run.accepts_any_run and self.anchor.position.round == 0
 
     @property
     def _awaits_resync(self) -> bool:
@@ -285,17 +195,9 @@ class WorkerStateMachine:
     # --- Setup and teardown ---------------------------------------------------------------------------------
 
     def restrict_to_run(self, run_id: bytes, slot: int) -> None:
-        """Join only the run `run_id` and request the worker index `slot`, both as assigned by the server of shard 0."""
-        self._run.restrict_to(run_id)
-        self._membership.assign_slot(slot)
-
-    def set_layout(self, layout: Layout) -> None:
-        """Replace the layout by one that differs only in the fingerprints of frozen tensors."""
-        self.layout = layout
-
-    def set_anchor(self, anchor: Anchor) -> None:
-        """Replace this worker's copy of the global model before it connects, so that load tests can share one copy."""
-        self.anchor = anchor
+        """Join only the run `run_id` and request the worker index `slot`, both as another server has assigned them."""
+        self.run.restrict_to(run_id)
+        self.membership.slot = slot
 
     def restore(
         self,
@@ -313,34 +215,16 @@ class WorkerStateMachine:
         self.anchor = Anchor.from_replica(state.replica)
         self.contribution_log = contribution_log
         self.bytes_down = bytes_down
-        self._membership.resume(name, secret, slot)
-        self._run.resume(state.run_id, state.config)
-        self._progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
-        self._builder = ContributionBuilder(self.layout, self.message_bytes, bytes_up)
-
-    def delay_ready_message(self) -> None:
-        """Keep rounds from waiting for this worker until `send_ready_message` is called."""
-        self._membership.delay_ready_message()
+        self.membership.resume(name, secret, slot)
+        self.run.resume(state.run_id, state.config)
+        self.progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
+        self.builder = ContributionBuilder(self.layout, self.builder.message_bytes, bytes_up)
 
     def send_ready_message(self) -> list[WorkerMessage]:
-        """Undo `delay_ready_message`, and return the message that the worker can join rounds if it has caught up."""
-        return self._membership.release_ready_message(self.anchor.position)
-
-    def start_counting_steps(self, total_steps: int) -> None:
-        """Treat the first `total_steps` optimizer steps as sent, because a resumed worker does not start at step 0."""
-        self._builder.unsent_steps.restart(total_steps)
-
-    def release_anchor(self) -> None:
-        """Free the worker's copy of the global model after the run has ended. No message can be processed
-        afterwards.
-        """
-        self.anchor.free_parameters()
+        """Undo `Membership.delay_ready_message`, and return the Ready message if the worker has caught up."""
+        return self.membership.release_ready_message(self.anchor.position)
 
     # --- Connection -----------------------------------------------------------------------------------------
-
-    def set_message_bytes(self, message_bytes: int) -> None:
-        """Set the approximate size of the messages of future contributions, to adapt it to the bandwidth."""
-        self._builder.set_message_bytes(message_bytes)
 
     def make_hello(self, *, was_cut: bool = False) -> Hello:
         """Discard the state of the previous stream, and return the first message of a new stream.
@@ -354,33 +238,33 @@ class WorkerStateMachine:
         checksum, previous_checksum = anchor.checksums()
         return Hello(
             protocol_version=PROTOCOL_VERSION,
-            run_id=self.run_id,
-            name=self.name,
-            incarnation=self.incarnation,
-            slot=self._membership.preferred_slot,
+            run_id=self.run.run_id,
+            name=self.membership.name,
+            incarnation=self.membership.incarnation,
+            slot=self.membership.preferred_slot,
             layout=self.layout,
             vector_checksum=checksum,
-            term=max(self.term, self._progress.highest_seen_term),
+            term=max(self.progress.term, self.progress.highest_seen_term),
             members=anchor.members,
-            position=anchor.position if self.initialized else Position(),
+            position=anchor.position if self.run.initialized else Position(),
             digest=anchor.reported_digest,
             term_history=anchor.term_history,
             recent_rounds=anchor.history.last(NUM_RECENT_ROUNDS),
             any_run=self._may_switch_run,
             partial_snapshot=self.snapshot_receiver.partial_snapshot(),
             shard=self.shard,
-            secret=self.secret,
+            secret=self.membership.secret,
             previous_checksum=previous_checksum,
-            config=self.config if self.initialized else None,
-            elapsed_s=max(0.0, self.elapsed_s),
-            inclusion=anchor.inclusion.entries_for_worker(self.incarnation),
+            config=self.run.config if self.run.initialized else None,
+            elapsed_s=max(0.0, self.progress.elapsed_s),
+            inclusion=anchor.inclusion.entries_for_worker(self.membership.incarnation),
             was_cut=was_cut,
         )
 
     def on_disconnect(self) -> None:
         """Discard the state of a broken stream. A contribution in flight is kept, to be sent again."""
         self.plan = self.open_round = None
-        self._membership.on_disconnect()
+        self.membership.on_disconnect()
         self.snapshot_receiver.interrupt()
         if (partial := self.snapshot_receiver.partial_snapshot()) is not None:
             self.transfers.on_download_interrupted(partial.filled)
@@ -389,16 +273,16 @@ class WorkerStateMachine:
     def make_heartbeat(self, timestamp_ns: int, report: WorkerReport) -> Heartbeat:
         return Heartbeat(timestamp_ns, self.anchor.position.round, report)
 
-    def request_stop(self, reason: str) -> list[WorkerMessage]:
+    def request_stop(self, reason: str, *, relayed: bool = False) -> list[WorkerMessage]:
         """Request the end of the run, and return the messages to send now.
 
         The request is repeated in every further round, because the server may be unreachable or may crash before it
         has ended the run.
         """
-        request = self._run.stop_request
+        request = self.run.stop_request
         if request is None or not request.relayed:
-            request = StopRun(reason, relayed=self.shard.index > 0)  # Only shard 0 decides when a run ends.
-            self._run.set_stop_request(request)
+            request = StopRun(reason, relayed=relayed)
+            self.run.stop_request = request
         return [] if self.plan is None else [request]
 
     def on_message(self, message: ServerMessage) -> list[WorkerEffect]:
@@ -423,7 +307,7 @@ class WorkerStateMachine:
             case OpenRound():
                 return self._open_round(message.plan, message.elapsed_s, message.pause_ms, message.resend_from)
             case HeartbeatReply():
-                self._progress.on_heartbeat_reply(message)
+                self.progress.on_heartbeat_reply(message)
                 return [HeartbeatAcked(message.timestamp_ns, message.data, message.micro_batches)]
             case RosterChange():
                 self._on_roster_change(message)
@@ -434,7 +318,7 @@ class WorkerStateMachine:
             case SnapshotRequest():
                 return self._on_snapshot_request(message)
             case StopRun():
-                self._run.set_stop_request(message)
+                self.run.stop_request = message
                 return [SendMessage(message)]
             case LogMessage():
                 return [LogWarning(message.text)]
@@ -445,51 +329,53 @@ class WorkerStateMachine:
     # --- Membership -----------------------------------------------------------------------------------------
 
     def _on_welcome(self, welcome: Welcome) -> None:
-        if self.run_id and welcome.run_id != self.run_id:
+        if self.run.run_id and welcome.run_id != self.run.run_id:
             if not self._may_switch_run:
-                raise ProtocolError(f"the server is in another run: {welcome.run_id.hex()}, not {self.run_id.hex()}")
-            self._progress.forget_terms()
-        self._run.detect_restart(welcome)
-        if self._run.was_restarted:
-            self._progress.reset_after_restart()
-        self._progress.check_term(welcome)
+                raise ProtocolError(
+                    f"the server is in another run: {welcome.run_id.hex()}, not {self.run.run_id.hex()}"
+                )
+            self.progress.forget_terms()
+        self.run.detect_restart(welcome)
+        if self.run.was_restarted:
+            self.progress.reset_after_restart()
+        self.progress.check_term(welcome)
         if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.
             raise RunMismatchError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
-        self._run.check_not_finished(welcome)
-        self._membership.assign_slot(welcome.slot)
-        self._progress.on_welcome(welcome, use_run_time=self._run.trusts_config_of(welcome))
-        self._run.on_welcome(welcome)
+        self.run.check_not_finished(welcome)
+        self.membership.slot = welcome.slot
+        self.progress.on_welcome(welcome, use_run_time=self.run.trusts_config_of(welcome))
+        self.run.on_welcome(welcome)
         roster = Roster(holder or None for holder in welcome.roster) if welcome.roster else EMPTY_ROSTER
-        self.anchor.set_roster(roster, self.incarnation)
+        self.anchor.set_roster(roster, self.membership.incarnation)
 
     def _on_roster_change(self, change: RosterChange) -> None:
-        self.anchor.set_roster(self.anchor.roster.with_change(change), self.incarnation)
-        if not self.previous_process_may_be_running or self.snapshot_receiver.incoming is not None:
+        self.anchor.set_roster(self.anchor.roster.with_change(change), self.membership.incarnation)
+        if not self.membership.predecessor_may_be_active or self.snapshot_receiver.incoming is not None:
             return
         # Once this incarnation holds a slot, the next round belongs to it.
-        if any(entry.incarnation == self.incarnation for entry in change.slots):
-            self._membership.on_previous_process_replaced()
+        if any(entry.incarnation == self.membership.incarnation for entry in change.slots):
+            self.membership.predecessor_may_be_active = False
 
     def _send_ready(self) -> list[WorkerEffect]:
-        return [SendMessage(message) for message in self._membership.ready_messages(self.anchor.position)]
+        return [SendMessage(message) for message in self.membership.ready_messages(self.anchor.position)]
 
     # --- Rounds ---------------------------------------------------------------------------------------------
 
     def _open_round(
         self, plan: RoundPlan, elapsed_s: float, pause_ms: int, resend_from: tuple[int, ...] = ()
     ) -> list[WorkerEffect]:
-        config = self._run.require_config()
+        config = self.run.require_config()
         snapshot = self.snapshot_receiver.incoming
         position = self.anchor.position if snapshot is None else snapshot.catch_up.position
         if plan.round != position.round + 1:
             raise MalformedMessageError(f"the server opened round {plan.round}, but the worker is at {position}")
-        welcome = self._run.welcome
-        self._progress.on_round_opened(0 if welcome is None else welcome.term, elapsed_s, pause_ms / 1000)
+        welcome = self.run.welcome
+        self.progress.on_round_opened(0 if welcome is None else welcome.term, elapsed_s, pause_ms / 1000)
         self.plan = plan
         self.open_round = None
         effects: list[WorkerEffect] = []
-        if self._run.stop_request is not None:  # Repeat the request, in case the server has lost it.
-            effects.append(SendMessage(self._run.stop_request))
+        if self.run.stop_request is not None:  # Repeat the request, in case the server has lost it.
+            effects.append(SendMessage(self.run.stop_request))
         if self.contribution_log.on_round_opened(plan):  # A recovery changed the plan; the progress is sent later.
             effects.append(ContributionsResolved(plan.round))
         if plan.kind.ends_training:
@@ -512,11 +398,11 @@ class WorkerStateMachine:
         open_round = self.open_round
         if open_round is None:
             return [] if self.plan is None else self._end_run()
-        if self.previous_process_may_be_running:
+        if self.membership.predecessor_may_be_active:
             return []  # The previous process may have contributed to this round, so wait for the next one.
         plan = open_round.plan
         effects: list[WorkerEffect] = []
-        if self.contribution_log.supersede_if_outdated(plan.round, self.term):
+        if self.contribution_log.supersede_if_outdated(plan.round, self.progress.term):
             effects.append(ContributionsResolved(plan.round))
         record = self.contribution_log.in_flight_record(plan.round)
         if record is not None:  # Send the same values again instead of taking a new snapshot.
@@ -525,21 +411,25 @@ class WorkerStateMachine:
             # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
             effects.append(ContributionsResolved(later_round))
         effects.append(
-            open_round.request_model_snapshot(contributed=record is not None, pause_s=self._progress.sync_interval_s)
+            open_round.request_model_snapshot(contributed=record is not None, pause_s=self.progress.sync_interval_s)
         )
         return effects
 
     def _resend(self, record: ContributionRecord) -> Sequence[Contribution]:
         """Return the messages of a contribution in flight that the server lacks."""
         offsets = self._resend_from
-        messages = record.resume(self.term, offsets, self.message_bytes) if offsets else record.resend(self.term)
+        messages = (
+            record.resume(self.progress.term, offsets, self.builder.message_bytes)
+            if offsets
+            else record.resend(self.progress.term)
+        )
         if messages:
             self.transfers.on_upload(record.plan.round, sum(offsets))
         return messages
 
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
-        if self._run.require_config().final_round is FinalRound.DENSE:
+        if self.run.require_config().final_round is FinalRound.DENSE:
             return [RunEnded(self.anchor.vector, self.anchor.buffers)]
         return [RunEnded(None, None)]
 
@@ -556,7 +446,7 @@ class WorkerStateMachine:
                 the round's coordinates are not contiguous, or if the round ends training, since no later round would
                 send the rounding error.
         """
-        config = self._run.config
+        config = self.run.config
         if config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
             return None
         indexer = plan.indexer(config.seed, self.anchor.vector.size)
@@ -565,7 +455,7 @@ class WorkerStateMachine:
 
         def read(positions: slice) -> Floats:
             coordinates = slice_indexer(indexer, positions)
-            return self.rounder.rounded(coordinates, self.anchor.vector[coordinates])
+            return self.builder.rounder.rounded(coordinates, self.anchor.vector[coordinates])
 
         return read
 
@@ -602,12 +492,12 @@ class WorkerStateMachine:
             return None
         if opened.plan.round in self.contribution_log.records:
             return []  # A worker takes at most one contribution per round.
-        record = self._builder.build(
+        record = self.builder.build(
             open_round,
             self.anchor,
             values,
             buffers,
-            term=self.term,
+            term=self.progress.term,
             local_steps=local_steps,
             overlap_steps=overlap_steps,
             total_steps=total_steps,
@@ -645,7 +535,7 @@ class WorkerStateMachine:
             if self._awaits_resync:
                 return effects
         else:
-            snapshot.apply_round(self.term, open_round, commit, self.anchor.roster)
+            snapshot.apply_round(self.progress.term, open_round, commit, self.anchor.roster)
             effects = []
         return effects + self._open_round(commit.plan, commit.elapsed_ms / 1000, commit.pause_ms)
 
@@ -653,7 +543,7 @@ class WorkerStateMachine:
         """Apply a committed round to the worker's copy of the global model, and return updates for the local model."""
         anchor = self.anchor
         plan = open_round.plan
-        if plan.kind.is_async and self.incarnation not in commit.async_applied:
+        if plan.kind.is_async and self.membership.incarnation not in commit.async_applied:
             raise MalformedMessageError(f"asynchronous round {plan.round} was committed without this worker's update")
         record = self.contribution_log.in_flight_record(plan.round)
         mask = anchor.mask_of_own_included_buckets(open_round.included)
@@ -672,7 +562,7 @@ class WorkerStateMachine:
                 covered_indexer = slice(0, anchor.vector.size) if record.sent_all_progress else record.indexer
 
         old_buffers = anchor.buffers
-        change = anchor.apply_round(self.term, open_round, commit, self.array_pool)
+        change = anchor.apply_round(self.progress.term, open_round, commit, self.array_pool)
         if change is None:
             self.plan = self.open_round = None
             return [SendMessage(ResyncRequest(commit.round))]
@@ -681,10 +571,10 @@ class WorkerStateMachine:
 
         indices = None if plan.selection is SelectionKind.ALL else open_round.indexer
         before, after = change
-        if encoded_delta is not None and self.rounder.is_needed:
+        if encoded_delta is not None and self.builder.rounder.is_needed:
             encoded_delta = None
             after = self.array_pool.copy(after)
-        self.rounder.round_in_place(indices, after)
+        self.builder.rounder.round_in_place(indices, after)
         update = AggregateUpdate(
             plan=plan,
             indices=indices,
@@ -699,8 +589,8 @@ class WorkerStateMachine:
             encoded_delta=encoded_delta,
         )
         effects: list[WorkerEffect] = [update]
-        if self.previous_process_may_be_running:
-            self._membership.on_previous_process_replaced()
+        if self.membership.predecessor_may_be_active:
+            self.membership.predecessor_may_be_active = False
             if record is None and mask:  # The previous process has sent the progress that the checkpoint contains.
                 effects.append(ResetUpdate(indices, after.copy()))  # The merge overwrites `after`.
         if not all_included:
@@ -714,29 +604,29 @@ class WorkerStateMachine:
         is_async = open_round.plan.kind.is_async
         run_round = commit.round
         if is_async:
-            run_round = commit.async_applied[self.incarnation].round
-            self._progress.set_global_round(run_round)
+            run_round = commit.async_applied[self.membership.incarnation].round
+            self.progress.global_round = run_round
         if record is not None:
-            record.set_async_applied_round(run_round if is_async else 0)
-            self.contribution_log.record_outcome(record, mask, self.term)
+            record.async_applied = run_round if is_async else 0
+            self.contribution_log.record_outcome(record, mask, self.progress.term)
             if mask:
-                self._builder.on_contribution_included(record, open_round)
+                self.builder.on_contribution_included(record, open_round)
         # If a majority contributed to this round, it has committed the previous one, which is therefore durable.
         if 2 * open_round.min_contributors > commit.members:
             sum_size = self.anchor.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
             self.contribution_log.prune(
-                run_round, self.anchor.term_history, self.term_start_s, self.elapsed_s, sum_size
+                run_round, self.anchor.term_history, self.progress.term_start_s, self.progress.elapsed_s, sum_size
             )
 
     # --- Snapshots of the global model ----------------------------------------------------------------------
 
     def _on_catch_up(self, catch_up: CatchUp) -> list[WorkerEffect]:
-        config = self._run.require_config()
+        config = self.run.require_config()
         self.on_disconnect()  # A catch-up supersedes everything that came before it on this stream.
         if not catch_up.full:
             self.anchor.read_own_parameters()
-        snapshot = self.snapshot_receiver.begin(catch_up, config, self.anchor, is_first=not self.initialized)
-        if not self.initialized and snapshot.indices is None and snapshot.values.size:
+        snapshot = self.snapshot_receiver.begin(catch_up, config, self.anchor, is_first=not self.run.initialized)
+        if not self.run.initialized and snapshot.indices is None and snapshot.values.size:
             self.anchor.begin_receiving_snapshot(snapshot.values[: self.layout.num_parameters])
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
@@ -752,29 +642,29 @@ class WorkerStateMachine:
         anchor = self.anchor
         catch_up = snapshot.catch_up
         self.snapshot_receiver.finish()
-        if snapshot.values.size or not self.initialized:
+        if snapshot.values.size or not self.run.initialized:
             self.transfers.on_new_global_model()
         missed_rounds = catch_up.position.round - self.last_round
         predecessor = None
-        if self.previous_process_may_be_running:
+        if self.membership.predecessor_may_be_active:
             predecessor = PreviousProcessState(
-                catch_up.base_round, last_included_contribution(anchor, self.incarnation)
+                catch_up.base_round, last_included_contribution(anchor, self.membership.incarnation)
             )
         before, after = anchor.apply_snapshot(snapshot)
         if not ends_with_async_round(catch_up.recent_rounds):
-            self._progress.set_global_round(0)
+            self.progress.global_round = 0
 
         effects: list[WorkerEffect] = []
-        if not self.initialized:
+        if not self.run.initialized:
             effects += self._initialize_model(weights_differ=after.size > 0)
-        elif self._run.was_restarted:
+        elif self.run.was_restarted:
             effects += self._enter_next_generation()
         else:
             corrections = reconcile(
                 self.contribution_log,
                 anchor,
-                self.incarnation,
-                seed=self._run.require_config().seed,
+                self.membership.incarnation,
+                seed=self.run.require_config().seed,
                 residual_lost_round=catch_up.residual_lost_round,
                 predecessor=predecessor,
             )
@@ -784,31 +674,31 @@ class WorkerStateMachine:
                 effects.append(CatchUpUpdate(snapshot.indices, before, after, anchor.buffers, long_absence))
             effects += corrections
 
-        if self.incarnation in anchor.roster:
-            self._membership.on_previous_process_replaced()
+        if self.membership.incarnation in anchor.roster:
+            self.membership.predecessor_may_be_active = False
         if self._awaits_resync:  # The snapshot was partial, but a diverged anchor needs a full one.
             return [*effects, SendMessage(ResyncRequest(anchor.position.round))]
         return [*effects, *self._send_ready(), *self._enter_round()]
 
     def _initialize_model(self, *, weights_differ: bool) -> list[WorkerEffect]:
         """Return the actions that load the global model into the local model when the worker first joins the run."""
-        self._run.mark_initialized()
+        self.run.initialized = True
         if not weights_differ:
             return [InitializeModel(None, self.anchor.buffers)]
         round_ = self.anchor.position.round
         source = f"the global model of round {round_}" if round_ else "the initial model"
         warning = LogWarning(
-            f"the weights of worker {self.name} differed from {source} and were replaced; the server's "
+            f"the weights of worker {self.membership.name} differed from {source} and were replaced; the server's "
             "--init-from-worker or --init-from chooses the initial model"
         )
         return [InitializeModel(self.anchor.vector, self.anchor.buffers), warning]
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
         """Return the actions that reset the local model after the run was rolled back or extended."""
-        config = self._run.accept_restart()
+        config = self.run.accept_restart()
         warning = LogWarning(
             f"the run was restarted from round {config.generation_round}: "
-            f"worker {self.name} discards its own state and takes the global model"
+            f"worker {self.membership.name} discards its own state and takes the global model"
         )
         return [*discard_local_progress(self.contribution_log, self.anchor, self.anchor.buffers), warning]
 
@@ -821,7 +711,7 @@ class WorkerStateMachine:
         anchor.read_own_parameters()
         effects: list[WorkerEffect] = []
         if request.kind is SnapshotKind.ANCHOR:
-            header = anchor.snapshot_header(self._run.require_config(), self.elapsed_s, NUM_RECENT_ROUNDS)
+            header = anchor.snapshot_header(self.run.require_config(), self.progress.elapsed_s, NUM_RECENT_ROUNDS)
             effects.append(SendMessage(replace(header, digest=anchor.reported_digest)))
         return [*effects, *map(SendMessage, snapshot_chunks(anchor, request, self.sizes.snapshot_chunk_size))]
 

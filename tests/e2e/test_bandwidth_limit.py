@@ -28,7 +28,7 @@ with loscar.join(sys.argv[1], model, max_bandwidth=sys.argv[3] or None) as sessi
         model[0].data.add_(0.01)
         session.step()
         time.sleep(0.01)
-print("reconnects:", session.reconnects)
+print("reconnects:", session.status.reconnects)
 """
 
 

@@ -21,6 +21,7 @@ import torch
 from audited_workers import SwitchableProxy, free_address
 from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
+from session_engine import engine_of
 
 import loscar
 from loscar.tasks import load_task
@@ -131,11 +132,12 @@ def test_join_urls_and_revocations_survive_a_server_restart(
     assert "loscar invite" in rejection.value.hint
     with pytest.raises(JoinUrlError, match="join URL late expired on "):
         get_status(JoinUrlIssuer(Path(checkpoint_dir)).issue("late", int(time.time()) - 1))
-    reached = session._engine.anchor.position.round
+    reached = engine_of(session).anchor.position.round
     wait_until(
-        lambda: session.step() or session._engine.anchor.position.round > reached + 2, "the other worker keeps training"
+        lambda: session.step() or engine_of(session).anchor.position.round > reached + 2,
+        "the other worker keeps training",
     )
-    assert session.reconnects == 0
+    assert session.status.reconnects == 0
     monkeypatch.setenv("LOSCAR_JOIN", f"@{checkpoint_dir}/join-url")
     for command in (["status"], ["fetch", "--output", str(tmp_path / "model.safetensors")], ["stop"]):
         assert main(command) == 0
@@ -166,7 +168,7 @@ def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Pr
         server.wait_for_output("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
-        session._properties.primary.communicator.stop_run("a client that does not check")
+        session.internals.servers.primary.communicator.stop_run("a client that does not check")
         server.wait_for_output(
             "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
         )
@@ -191,7 +193,7 @@ def test_member_with_an_expired_join_url_keeps_training(processes: Processes, tm
     with loscar.join(JoinUrlIssuer(tmp_path).issue("anna", expires), model) as session:
         wait_until(lambda: session.step() or time.time() > expires, "the join URL expires")
         assert session.all_reduce(torch.ones(2)).tolist() == [1, 1]
-        assert session.reconnects == 0
+        assert session.status.reconnects == 0
         session.close()
 
 
@@ -209,10 +211,10 @@ def test_worker_reconnects_through_a_forwarder(
         )  # The first address is unreachable.
         with loscar.join(forwarded_url, torch.nn.Linear(3, 2)) as session:
             gate.disable()
-            wait_until(lambda: not session.connected, "the connection is lost")
+            wait_until(lambda: not session.status.connected, "the connection is lost")
             gate.enable()
-            wait_until(lambda: session.step() or session.connected, "the worker reconnects")
-            assert session.reconnects == 1
+            wait_until(lambda: session.step() or session.status.connected, "the worker reconnects")
+            assert session.status.reconnects == 1
             session.close()
     finally:
         gate.close()

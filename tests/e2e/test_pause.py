@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from audited_workers import AuditedWorkers, free_address, open_audited_workers
 from processes import Processes, Server, status_of, token_flags, wait_until
+from session_engine import engine_of
 
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.event_log import read_events
@@ -74,8 +75,8 @@ def assert_run_resumed(
     next_ = next(e for e in events(crew, "round") if e["term"] == 2)
     assert (next_["round"], next_["previous"] in digests) == (round_ + 1, True)
     assert set(contributors) <= {i for bucket in next_["buckets"] for i in bucket}
-    assert all(s.reconnects == 1 for s in crew.sessions.values())
-    assert all(s.contributions["deferred"] == 0 for s in crew.sessions.values())
+    assert all(s.status.reconnects == 1 for s in crew.sessions.values())
+    assert all(s.status.contributions["deferred"] == 0 for s in crew.sessions.values())
     server.end_run()
     audit = crew.finish_and_audit()
     assert audit.failures == []
@@ -93,8 +94,8 @@ def test_paused_run_resumes_without_losing_contributions(
     first = processes.server(*crew.server_flags, *disk, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     wait_for_rounds(crew, first)
-    contributors = [s._engine.incarnation.hex() for s in crew.hold_round_open()]
-    anchors = [s._engine.anchor for s in crew.sessions.values()]
+    contributors = [engine_of(s).membership.incarnation.hex() for s in crew.hold_round_open()]
+    anchors = [engine_of(s).anchor for s in crew.sessions.values()]
     digests, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     pause(first)
     if checkpoints:
@@ -132,8 +133,8 @@ def test_second_signal_does_not_wait_for_the_checkpoint(
     first.wait_for_output("listening")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), address))
     crew.train_until(lambda: status_of(address).round >= 3, "rounds advance")
-    contributors = [s._engine.incarnation.hex() for s in crew.hold_round_open()]
-    anchors = [s._engine.anchor for s in crew.sessions.values()]
+    contributors = [engine_of(s).membership.incarnation.hex() for s in crew.hold_round_open()]
+    anchors = [engine_of(s).anchor for s in crew.sessions.values()]
     digests, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     first.signal(signal.SIGTERM)
     wait_until(gate.with_suffix(".reached").exists, "the checkpoint write starts")

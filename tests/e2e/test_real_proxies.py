@@ -15,6 +15,7 @@ import torch
 from audited_workers import AuditedWorkers, free_address
 from processes import Processes, Server, token_flags
 from real_proxies import HIDDEN_HOST, NGINX_DIRECTIVES, RealProxies, RealProxy
+from session_engine import engine_of
 from torch import nn
 
 import loscar
@@ -74,17 +75,19 @@ class ProxiedRun:
 
     def train(self, rounds: int = 10) -> None:
         sessions = self.workers.sessions.values()
-        goal = max(session._engine.anchor.position.round for session in sessions) + rounds
-        self.workers.train_until(lambda: all(s._engine.anchor.position.round >= goal for s in sessions), "rounds pass")
+        goal = max(engine_of(session).anchor.position.round for session in sessions) + rounds
+        self.workers.train_until(
+            lambda: all(engine_of(s).anchor.position.round >= goal for s in sessions), "rounds pass"
+        )
 
     def finish(self, reconnects: int = 0) -> None:
         """Train to the end, and check that nothing was lost and that the server has logged no complaint."""
         self.train()
-        assert [session.reconnects for session in self.workers.sessions.values()] == [reconnects] * 2
+        assert [session.status.reconnects for session in self.workers.sessions.values()] == [reconnects] * 2
         self._servers[-1].end_run()
         audit = self.workers.finish_and_audit()
         assert (audit.failures, audit.lost, audit.doubled) == ([], 0, 0)
-        assert len({session._engine.anchor.digest for session in self.workers.sessions.values()}) == 1
+        assert len({engine_of(session).anchor.digest for session in self.workers.sessions.values()}) == 1
         for server in self._servers:
             assert not any(word in server.err.lower() for word in ("rejected", "handshake", "traceback")), server.err
 
@@ -233,7 +236,7 @@ with loscar.join(address, model, name=name, token="secret", tls_ca=ca) as sessio
         session.step()
         time.sleep(0.05)
 torch.save(model[0].detach(), output)
-print(session.steps, session.reconnects)
+print(session.steps, session.status.reconnects)
 """
 LIMITED_PROXIES: dict[str, tuple[StartProxy, str]] = {
     "nginx-default": (lambda proxies, upstream: proxies.nginx_grpc(upstream, ""), "client_max_body_size"),

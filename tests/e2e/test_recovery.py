@@ -14,6 +14,7 @@ import pytest
 from audited_workers import CONFIG, AuditedWorkers, SwitchableProxy, open_audited_workers
 from paths import HARNESS
 from processes import DEADLINE_S, Processes, Server, status_of
+from session_engine import engine_of
 from torch import nn
 
 import loscar
@@ -61,8 +62,8 @@ def test_server_crash_loses_no_contributions_in_flight(processes: Processes, cre
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     wait_for_rounds(crew, first)
     waiting = crew.hold_round_open()
-    digests = {s._engine.anchor.digest for s in crew.sessions.values()}
-    round_ = crew.sessions["w0"]._engine.anchor.position.round
+    digests = {engine_of(s).anchor.digest for s in crew.sessions.values()}
+    round_ = engine_of(crew.sessions["w0"]).anchor.position.round
     assert len(digests) == 1
     first.signal(signal.SIGKILL)
     first.wait()
@@ -77,9 +78,9 @@ def test_server_crash_loses_no_contributions_in_flight(processes: Processes, cre
     assert next_["round"] == round_ + 1
     assert next_["previous"] in digests, "the new server did not start from the workers' state"
     present = {i for bucket in next_["buckets"] for i in bucket}
-    assert {s._engine.incarnation.hex() for s in waiting} <= present
-    assert all(s.contributions["deferred"] == 0 for s in waiting)
-    assert all(s.reconnects == 1 for s in crew.sessions.values())
+    assert {engine_of(s).membership.incarnation.hex() for s in waiting} <= present
+    assert all(s.status.contributions["deferred"] == 0 for s in waiting)
+    assert all(s.status.reconnects == 1 for s in crew.sessions.values())
     end_and_audit(crew, second)
 
 
@@ -117,7 +118,7 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
         crew.join(dict.fromkeys(("w0", "w1", "w2"), gate.address))
         crew.train_until(lambda: status_of(first.address).elapsed_s > 2, "the run is confirmed")
         move_address_to(replacement)
-        crew.train_until(lambda: all(s._engine.anchor.position.term == 2 for s in crew.sessions.values()), "term 2")
+        crew.train_until(lambda: all(engine_of(s).anchor.position.term == 2 for s in crew.sessions.values()), "term 2")
         move_address_to(first)
         crew.train_until(lambda: first.popen.poll() is not None, "the first server steps down")
         assert first.wait() == 19
@@ -207,7 +208,7 @@ def test_worker_on_a_slow_link_contributes_to_every_round(processes: Processes, 
         crew.join({"w0": server.address, "w1": server.address, "far": gate.address})
         wait_for_rounds(crew, server, 5)
         end_and_audit(crew, server)
-        far = crew.sessions["far"]._engine.incarnation.hex()
+        far = engine_of(crew.sessions["far"]).membership.incarnation.hex()
         assert all(far in e["buckets"][0] for e in events(crew, "round"))
     finally:
         gate.close()
@@ -219,7 +220,7 @@ def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Audi
     server = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "bad"), server.address))
     wait_for_rounds(crew, server)
-    anchor = crew.sessions["bad"]._engine.anchor
+    anchor = engine_of(crew.sessions["bad"]).anchor
     next_digest = anchor.next_digest
     anchor.next_digest = lambda *round_: next_digest(*round_) ^ 1  # type: ignore[method-assign]
     with pytest.raises(ReplicaDivergedError, match="diverged from the global model again"):
@@ -245,7 +246,7 @@ def test_draining_worker_sends_all_its_progress(processes: Processes, crew: Audi
     draining.start()
     crew.train_until(lambda: not draining.is_alive(), "the worker drains")
     assert outcome == [True]
-    unsent = crew.audit_logs["leaver"].live() - leaver._engine.anchor.vector
+    unsent = crew.audit_logs["leaver"].live() - engine_of(leaver).anchor.vector
     np.testing.assert_allclose(unsent, 0, atol=1e-6)
     crew.sessions.pop("leaver").close()
     crew.audit_logs["leaver"].close(leaver)

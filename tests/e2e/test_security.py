@@ -19,6 +19,7 @@ import torch
 from certificates import make_certificates
 from doc_pages import ROOT, shown_commands
 from processes import DEADLINE_S, Processes, Server, token_flags, wait_until
+from session_engine import engine_of
 
 import loscar
 from loscar.session import Session
@@ -94,7 +95,7 @@ class Member:
 
     @property
     def round(self) -> int:
-        return self.session._engine.anchor.position.round
+        return engine_of(self.session).anchor.position.round
 
 
 # --- Tokens ---
@@ -260,10 +261,10 @@ def test_worker_reconnects_under_tls(processes: Processes, pki: Path) -> None:
 
     restarted = start("secret")
     member.train_until(lambda: member.round >= last_round + 3, "rounds advance")
-    assert member.session.reconnects == 1
+    assert member.session.status.reconnects == 1
     assert f"recovering 1:{last_round}" in restarted.err
     assert get_status(listen, ClientSecurity("secret", ca)).term == 2
-    assert member.session.contributions["deferred"] == 0
+    assert member.session.status.contributions["deferred"] == 0
     member.session.close()
 
 

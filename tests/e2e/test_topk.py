@@ -17,6 +17,7 @@ import torch
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
 from raw_client import NO_BUFFERS, ManualWorker, RawStream, make_engine
 from safetensors.numpy import load_file
+from session_engine import engine_of
 
 import loscar
 from loscar.session import Session
@@ -124,7 +125,7 @@ class RandomWalkWorker:
     @property
     def unsent(self) -> np.ndarray:
         """Unsent progress: the local weights minus the anchor."""
-        return self.model.weight.detach().numpy().ravel() - self.session._engine.anchor.vector
+        return self.model.weight.detach().numpy().ravel() - engine_of(self.session).anchor.vector
 
 
 def join_workers(address: str, *names: str) -> list[RandomWalkWorker]:
@@ -174,7 +175,7 @@ def test_each_shard_selects_within_its_own_range(processes: Processes) -> None:
     first, second = (worker.model.weight.detach().numpy() for worker in workers)
     assert first.tobytes() == second.tobytes()
     for session in sessions:
-        counts = session.contributions
+        counts = session.status.contributions
         assert counts["sent"] == counts["included"] + counts["deferred"]
         session.close()
 

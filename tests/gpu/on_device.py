@@ -140,7 +140,7 @@ def test_merge_uploads_only_packed_bits_and_gives_the_bits_of_the_cpu(
         worker.train()
         for _ in range(4):
             worker.run_round()
-    assert on_device.copy_local_values().tobytes() == on_cpu.copy_local_values().tobytes()
+    assert on_device.flat_model.read_values().tobytes() == on_cpu.flat_model.read_values().tobytes()
 
     on_device.train()
     device.downloaded_bytes()
@@ -248,7 +248,7 @@ def upload_without_synchronization(values: Tensor, device: torch.device) -> Tens
 @pytest.mark.parametrize(
     ("owner", "name", "faulty", "message"),
     [
-        (LossMeter, "add", read_loss, r"a step has waited aten::_local_scalar_dense in .*blocking_calls\.step"),
+        (LossMeter, "add", read_loss, r"a step has waited aten::_local_scalar_dense in .*session\.report_loss"),
         (HostCopy, "add", copy_without_an_event, "are not finite"),
         (thread_mailbox, "copy_to_device", upload_without_synchronization, "unsynchronized streams: "),
     ],

@@ -46,6 +46,6 @@ def _final_record(worker: SimWorker) -> FinalRecord:
     anchor, contribution_log = worker.engine.anchor, worker.engine.contribution_log
     values: dict[str, Any] = {"name": worker.name, "steps": worker.steps, "reconnects": 0, "digest": anchor.digest}
     values |= {"position": [anchor.position.term, anchor.position.round]}
-    values |= {"lives": [(_file_name(worker.engine.incarnation), 0, contribution_log.sent)]}
+    values |= {"lives": [(_file_name(worker.engine.membership.incarnation), 0, contribution_log.sent)]}
     values |= {"contributions": {"sent": contribution_log.sent, "included": contribution_log.included}}
     return FinalRecord(values, worker.live.astype(np.float64), anchor.vector, worker.progress)

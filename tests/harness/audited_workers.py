@@ -17,6 +17,7 @@ import torch
 from chaos_run.audit import AuditResult, RunRecords, audit
 from chaos_run.audit_log import AuditLog
 from processes import wait_until
+from session_engine import engine_of
 
 import loscar
 from loscar._join import internal_join_options
@@ -105,16 +106,16 @@ class AuditedWorkers:
         """Pause training once all workers but the last have contributed to the open round, and return those workers."""
         *others, last = self.sessions
         self.paused = {last}
-        mailbox = self.sessions[last]._properties.primary.mailbox
+        mailbox = self.sessions[last].internals.servers.primary.mailbox
         contributors = [self.sessions[name] for name in others]
 
         def is_held_open() -> bool:
             """Return whether all workers are in the same round and only the last one has yet to contribute."""
-            same_position = len({s._engine.anchor.position for s in self.sessions.values()}) == 1
+            same_position = len({engine_of(s).anchor.position for s in self.sessions.values()}) == 1
             return (
                 same_position
                 and mailbox.pending_round is not None
-                and all(s.contributions["outstanding"] for s in contributors)
+                and all(s.status.contributions["outstanding"] for s in contributors)
             )
 
         self.train_until(is_held_open, "all workers but one have contributed")

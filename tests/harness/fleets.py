@@ -88,7 +88,9 @@ class FaultyFleet(FleetSimulation):
         try:
             super()._run_next_event()
         except NonFiniteError as error:
-            worker = next(w for w in self._workers if w.alive and not np.isfinite(w.session.copy_local_values()).all())
+            worker = next(
+                w for w in self._workers if w.alive and not np.isfinite(w.session.flat_model.read_values()).all()
+            )
             self._network.send_to_server(worker, Leave(LeaveReason.FAILED, str(error)))
             self._on_error(worker, error)
 

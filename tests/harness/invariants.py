@@ -74,37 +74,41 @@ class InvariantChecker:
     def check_worker(self, worker: SimWorker) -> None:
         """Check the oracle's properties (b), (c) and (e) for one worker."""
         engine = worker.engine
-        if self.oracle is None or not engine.initialized or worker.crashed:
+        if self.oracle is None or not engine.run.initialized or worker.crashed:
             return
         anchor, contribution_log = engine.anchor, engine.contribution_log
         if ends_with_async_round(anchor.history.last(1)) or is_applied_after(
-            anchor.inclusion.entry_for(engine.incarnation), anchor
+            anchor.inclusion.entry_for(engine.membership.incarnation), anchor
         ):
             return  # This state is private to a straggler.
         node = self.oracle.node_of(anchor)
         assert node is not None, f"{worker.name} holds {anchor.position}, which nobody committed"
         self.oracle.check_equal(anchor, node, worker.name)
-        assert engine.term >= self._terms.get(engine.incarnation, 0), "the worker's term decreased"
-        self._terms[engine.incarnation] = engine.term
-        contributions = self.oracle.contributions.get(engine.incarnation, [])
+        assert engine.progress.term >= self._terms.get(engine.membership.incarnation, 0), "the worker's term decreased"
+        self._terms[engine.membership.incarnation] = engine.progress.term
+        contributions = self.oracle.contributions.get(engine.membership.incarnation, [])
         assert contribution_log.sent == len(contributions)
-        assert contribution_log.included == node.count.get(engine.incarnation, 0), "included"
+        assert contribution_log.included == node.count.get(engine.membership.incarnation, 0), "included"
         assert (
             contribution_log.deferred + contribution_log.outstanding == len(contributions) - contribution_log.included
         )
         assert min(contribution_log.included, contribution_log.deferred, contribution_log.outstanding) >= 0
-        if worker.finished and engine.config is not None and engine.config.final_round is FinalRound.DENSE:
+        if worker.finished and engine.run.config is not None and engine.run.config.final_round is FinalRound.DENSE:
             assert worker.live.tobytes() == anchor.vector.tobytes(), "the final local model is not the global model"
             return
         merged = worker.merged_parameters(self.scratch_model)
-        if merged is not None and engine.config is not None and engine.config.merge is MergeKind.DELAY_CORRECTED:
+        if (
+            merged is not None
+            and engine.run.config is not None
+            and engine.run.config.merge is MergeKind.DELAY_CORRECTED
+        ):
             # If a server loses the residual, the progress in it returns to the workers.
             sums, zeros = (node.included_sum, node.content.in_model), np.zeros(merged.size)
-            included = np.stack([by_owner.get(engine.incarnation, zeros) for by_owner in sums])
+            included = np.stack([by_owner.get(engine.membership.incarnation, zeros) for by_owner in sums])
             error = merged - anchor.vector.astype(np.float64) - worker.progress + included
             for plan in [ancestor.plan for ancestor in node.chain() if ancestor.plan is not None]:
                 if plan.kind is RoundKind.FINAL:  # The global model replaced the local values here.
-                    error[:, plan.indices(engine.config.seed, merged.size)] = 0
+                    error[:, plan.indices(engine.run.config.seed, merged.size)] = 0
             worst = float(np.abs(error).max(1).min())
             scale = 1 + float(np.abs(worker.progress).max()) / 10
             assert worst <= self.tolerance * scale, (
@@ -152,8 +156,10 @@ class InvariantChecker:
             {t.incarnation for t in n.newly_included} for n in last.chain() if n.plan and n.plan.kind is last.plan.kind
         ]
         for worker in self.workers:
-            included = last.included_sum.get(worker.engine.incarnation)  # None if the worker joined at the very end.
-            if worker.joined_round and not all(worker.engine.incarnation in end for end in ends):
+            included = last.included_sum.get(
+                worker.engine.membership.incarnation
+            )  # None if the worker joined at the very end.
+            if worker.joined_round and not all(worker.engine.membership.incarnation in end for end in ends):
                 continue  # The worker joined after the final rounds had begun.
             skipped = f"the final model lacks the last progress of worker {worker.name}: it has taken no steps"
             if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
@@ -170,7 +176,7 @@ class InvariantChecker:
         if self.server is None:
             return []
         states = {m.incarnation: m.state for m in self.server.members.by_peer.values()}
-        return [w for w in self.workers if states.get(w.engine.incarnation) is MemberState.ACTIVE]
+        return [w for w in self.workers if states.get(w.engine.membership.incarnation) is MemberState.ACTIVE]
 
     # --- waiting --------------------------------------------------------------------------------------------
 

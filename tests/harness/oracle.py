@@ -51,7 +51,7 @@ class ObservedContribution(accounting.SentContribution):
                 values = np.frombuffer(message.values, "<f4")
                 span = slice(bucket.start + message.offset, bucket.start + message.offset + values.size)
                 buffers[span] = values
-        (term,), incarnation = record.terms, engine.incarnation
+        (term,), incarnation = record.terms, engine.membership.incarnation
         indices = record.indices.copy() if record.plan.is_top_k else None
         return cls(
             incarnation, record.plan, term, engine.anchor.digest, record.sent.copy(), indices, incarnation, buffers

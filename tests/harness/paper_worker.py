@@ -35,7 +35,7 @@ def main(path: str) -> None:
         schedule = {"local_steps": job["local"], "overlap_steps": job["overlap"]}
         losses = (partial(task.loss, model, batch) for batch in batches)
         with loscar.join(job["address"], model, name=job["name"], slot=job["slot"], **schedule) as session:
-            is_mixvr = isinstance(session.method, MixVr)
+            is_mixvr = isinstance(session.status.method, MixVr)
             mixvr = MixVR(model, lr=task.lr, minibatch=partial(next, losses))
             while not session.finished:
                 if is_mixvr:

@@ -161,13 +161,13 @@ class _Schedule:
         self.attackers = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.attackers)]
         if self.attackers:
             for worker in self.cluster.workers:
-                worker.engine._membership.requested_slot = None  # A malicious worker might occupy the slot.
+                worker.engine.membership.requested_slot = None  # A malicious worker might occupy the slot.
         if chaos.slow:
             for worker in self.cluster.workers:
                 worker.speed = pick([1.0, 1.0, 0.2, 0.05])
                 worker.link = pick([1.0, 1.0, 0.3, 0.1])
         if chaos.unready:
-            self.cluster.workers[-1].engine.delay_ready_message()
+            self.cluster.workers[-1].engine.membership.delay_ready_message()
         self.stop_requester: SimWorker | None = None
         self.stream_limits: dict[SimWorker, tuple[float, float]] = {}
         self.joiners = chaos.joiners
@@ -295,7 +295,7 @@ class _Schedule:
     def _replay(self, worker: SimWorker) -> None:
         """Make the worker resend a contribution that it has already sent to this server."""
         engine, stream = worker.engine, worker.stream
-        records = [r for r in engine.contribution_log.all_records() if r.messages[0].term == engine.term]
+        records = [r for r in engine.contribution_log.all_records() if r.messages[0].term == engine.progress.term]
         if stream is None or not records or worker.last_server is not stream.server:
             return
         record = self.random.choice(records)
@@ -320,8 +320,8 @@ class _Schedule:
         stream.up.extend(kept)
         if self.random.random() < 0.02:
             victim = self.random.choice([w for w in cluster.workers if not w.malicious])
-            claimed = self.random.choice([victim.engine.incarnation, self.random.randbytes(16)])
-            secret = self.random.choice([b"", attacker.engine.secret])
+            claimed = self.random.choice([victim.engine.membership.incarnation, self.random.randbytes(16)])
+            secret = self.random.choice([b"", attacker.engine.membership.secret])
             size = cluster.layout.num_parameters, cluster.layout.buffer_size
             vectors = (np.zeros(n, np.float32) for n in size)
             impostor = WorkerStateMachine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
@@ -413,7 +413,7 @@ class _Schedule:
     def _replica_holders(self) -> list[SimWorker]:
         """Return the running, initialized workers that do not hold a straggler's private state."""
         return [
-            w for w in self.cluster.workers if not w.stopped and w.engine.initialized and not has_straggler_state(w)
+            w for w in self.cluster.workers if not w.stopped and w.engine.run.initialized and not has_straggler_state(w)
         ]
 
     def _record_durable_state(self) -> None:
@@ -467,7 +467,7 @@ class _Schedule:
 
 
 def has_never_contributed(worker: SimWorker) -> bool:
-    return worker.engine.anchor.inclusion.entry_for(worker.engine.incarnation).round == 0
+    return worker.engine.anchor.inclusion.entry_for(worker.engine.membership.incarnation).round == 0
 
 
 def has_straggler_state(worker: SimWorker) -> bool:

@@ -101,7 +101,7 @@ def mixvr(server: str) -> None:
         return lambda: (model(x) - x[:, :1].sin()).square().mean()
 
     with loscar.join(server, model, on_round=metrics.record_round) as session:
-        metrics.set_session(session)
+        metrics.session = session
         optimizer = MixVR(model, lr=0.05, minibatch=minibatch)
         while not session.finished:
             optimizer.synchronize(session)

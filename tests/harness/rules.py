@@ -141,7 +141,7 @@ def ignore_roster(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
     def present(self: WorkerStateMachine, message: ServerMessage) -> list[WorkerEffect]:
         if isinstance(message, Commit):
-            self.anchor.local_slots = (self.slot,)
+            self.anchor.local_slots = (self.membership.slot,)
         return original(self, message)
 
     patch.setattr(WorkerStateMachine, "on_message", present)
@@ -204,7 +204,7 @@ def forget_stop_request(patch: pytest.MonkeyPatch) -> RandomSchedule:
     hello = WorkerStateMachine.make_hello
 
     def forget(self: WorkerStateMachine, **options: bool) -> Hello:
-        self._run.stop_request = None
+        self.run.stop_request = None
         return hello(self, **options)
 
     patch.setattr(WorkerStateMachine, "make_hello", forget)

@@ -92,7 +92,7 @@ class SimWorker:
         clock: Callable[[], float],
         record_contribution: Callable[[ObservedContribution], None],
     ) -> None:
-        self.name = engine.name
+        self.name = engine.membership.name
         self.engine = engine
         self.rng = rng
         self.stream: Stream | None = None
@@ -154,11 +154,11 @@ class SimWorker:
 
     @property
     def steps(self) -> int:
-        return self.session.steps
+        return self.session.stats.steps
 
     @property
     def merged_round(self) -> int:
-        return self.session.round
+        return self.session.primary.round
 
     @property
     def finished(self) -> bool:

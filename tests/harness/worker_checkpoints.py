@@ -28,9 +28,11 @@ def resume_worker(cluster: Cluster, dead: SimWorker, saved: tuple[Arrays, np.nda
     successor.resumed = True
     successor.live = live.copy()
     assert cluster.oracle is not None
-    for taken in cluster.oracle.contributions.get(dead.engine.incarnation, []):
+    for taken in cluster.oracle.contributions.get(dead.engine.membership.incarnation, []):
         if any(record.plan == taken.plan for record in successor.engine.contribution_log.all_records()):
-            cluster.oracle.contributions.setdefault(successor.engine.incarnation, []).append(taken)  # It may be resent.
+            cluster.oracle.contributions.setdefault(successor.engine.membership.incarnation, []).append(
+                taken
+            )  # It may be resent.
     cluster.connect(successor)
     return successor
 
@@ -43,6 +45,6 @@ def accounted_progress(cluster: Cluster, *incarnations: SimWorker) -> np.ndarray
     assert node is not None
     last.merge()
     total = last.live.astype(np.float64) - last.engine.anchor.vector
-    for incarnation in {w.engine.incarnation for w in incarnations}:
+    for incarnation in {w.engine.membership.incarnation for w in incarnations}:
         total = total + node.included_sum.get(incarnation, 0.0)
     return total

@@ -16,6 +16,7 @@ import torch
 from audited_workers import AuditedWorkers, SwitchableProxy, open_audited_workers
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from raw_client import RawStream
+from session_engine import engine_of
 from torch import Tensor
 
 from loscar_core.errors import (
@@ -271,10 +272,10 @@ def test_pending_call_fails_when_the_session_is_replaced(
     server = start_and_join(processes, group)
     pending: Future[Tensor] = pool.submit(group.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
-    old = group.sessions["w0"]._engine
+    old = engine_of(group.sessions["w0"])
     vectors = old.anchor.vector, old.anchor.buffers
     successor = WorkerStateMachine(
-        "w0", make_incarnation_id(old.secret, bytes(16)), old.layout, *vectors, secret=old.secret
+        "w0", make_incarnation_id(old.membership.secret, bytes(16)), old.layout, *vectors, secret=old.membership.secret
     )
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
         stream.send(successor.make_hello())  # Imitate a process that resumes from the worker's checkpoint.
@@ -316,7 +317,7 @@ def test_reused_label_is_rejected(processes: Processes, group: AuditedWorkers, p
 
 def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, group: AuditedWorkers) -> None:
     server = start_and_join(processes, group, names=("w0",))
-    engine = group.sessions["w0"]._engine
+    engine = engine_of(group.sessions["w0"])
     first = AllReduceChunk(1, "x", 4, "float32", 30.0, values=bytes(8))
     cases = (
         ([replace(first, label="")], "MalformedMessageError: an all-reduce label must have"),

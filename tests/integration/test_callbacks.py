@@ -195,7 +195,7 @@ def test_lightning_trains_until_the_run_finishes(
     assert session.finished
     assert session.steps == module.optimizer_steps == trainer.global_step
     assert module.inner.forwards == accumulate * session.steps
-    assert session.contributions["included"] == 7
+    assert session.status.contributions["included"] == 7
     assert np.array_equal(module.inner.vector(), other.inner.vector())
     assert departures(server, "lightning")[0][0] == "finished"
 
@@ -352,7 +352,7 @@ def test_lightning_checkpoint_resumes_the_worker(processes: Processes, lightning
     session = callback.session
     assert session is not None
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
-    assert session.contributions["included"] > included_count(saved)
+    assert session.status.contributions["included"] > included_count(saved)
     assert resumed.optimizer_steps == 7
     assert [reason for reason, _ in departures(server, "returning", 2)] == ["failed", "finished"]
 
@@ -415,10 +415,11 @@ def test_huggingface_trains_until_the_run_finishes(processes: Processes, hugging
     assert session.finished
     assert session.steps == trainer.state.global_step
     assert model.forwards == ACCUMULATE * session.steps
-    assert session.contributions["included"] == 7
+    assert session.status.contributions["included"] == 7
     assert np.array_equal(model.vector(), other.vector())
     losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    reported = session._properties.stats.make_report(session._properties.status).loss  # Mean since the last heartbeat.
+    servers = session.internals.servers
+    reported = servers.stats.make_report(servers.primary.communicator.status).loss  # Mean since the last heartbeat.
     assert reported is not None
     assert min(losses) - 1e-6 <= reported <= max(losses) + 1e-6
     assert departures(server, "huggingface")[0][0] == "finished"
@@ -538,7 +539,7 @@ def test_huggingface_reports_an_exception_to_the_server(processes: Processes, hu
         huggingface_trainer(huggingface, tmp_path, model, callback).train()
     left_open = callback.session
     assert left_open is not None
-    assert left_open.connected
+    assert left_open.status.connected
     huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=2).train()
     assert callback.session is not left_open
     assert [reason for reason, _ in departures(server, "outside", 2)] == ["left", "finished"]
@@ -581,7 +582,7 @@ def test_huggingface_checkpoint_resumes_the_worker(
     session = callback.session
     assert session is not None
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
-    assert session.contributions["included"] > included_count(saved)
+    assert session.status.contributions["included"] > included_count(saved)
     assert [reason for reason, _ in departures(server, "returning", 2)] == ["failed", "finished"]
 
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")  # The last checkpoint of a run has no session.

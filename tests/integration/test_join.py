@@ -30,7 +30,7 @@ def test_run_name_is_a_name_or_the_id_of_a_session(processes: Processes) -> None
     server = processes.server("--min-workers", "1", "--run-name", "first")
     by_name = loscar.join(server.address, nn.Linear(2, 1), name="a", run_name="first")
     by_name.close()
-    loscar.join(server.address, nn.Linear(2, 1), name="b", run_name=by_name.run_id).close()
+    loscar.join(server.address, nn.Linear(2, 1), name="b", run_name=by_name.status.run_id).close()
     with pytest.raises(RunMismatchError, match="holds run first"):
         loscar.join(server.address, nn.Linear(2, 1), run_name="second")
 

@@ -41,10 +41,12 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     spread: list[float] = []
 
     def on_merge(index: int, *_: object) -> None:
-        sessions = [w.session for w in simulation._workers if w.alive and w.session.started and not w.session.finished]
+        sessions = [
+            w.session for w in simulation._workers if w.alive and w.session.has_joined and not w.session.finished
+        ]
         for session in sessions:
-            assert session.progress is not None
-            seen[session].append(session.progress)
+            assert session.stats.progress is not None
+            seen[session].append(session.stats.progress)
         latest = [seen[session][-1] for session in sessions]
         spread.append(max(latest) - min(latest))
 
@@ -52,10 +54,10 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
         SimulationPlan(load_task("tiny_task:Tiny"), config, 3, links, step_s, **options), None, on_merge
     )
     before = [worker.session for worker in simulation._workers]
-    assert [session.progress for session in before] == [0, 0, 0]
+    assert [session.stats.progress for session in before] == [0, 0, 0]
     result = simulation.run()
     assert result.deaths > 0
-    assert [w.session.progress for w in simulation._workers if w.alive] == [1.0] * sum(result.per_worker.finished)
+    assert [w.session.stats.progress for w in simulation._workers if w.alive] == [1.0] * sum(result.per_worker.finished)
     assert all(early <= late for values in seen.values() for early, late in pairwise(values))
     # Other workers' steps are known within two heartbeats. Rounds and times arrive with the next message.
     assert max(spread) <= (2 * HEARTBEAT_INTERVAL_S / 0.2 / 300 if "max_steps" in end else 0.03)
@@ -69,7 +71,7 @@ def make_engine(**end: Any) -> WorkerStateMachine:
     """Create an engine 30 s after the start of its run."""
     view = FlatModel(nn.Linear(2, 2))
     engine = WorkerStateMachine("w", b"0" * 16, view.layout, view.read_parameters(), view.read_buffers())
-    engine._run.config, engine._progress.elapsed_s = RunConfig(**end), 30.0
+    engine.run.config, engine.progress.elapsed_s = RunConfig(**end), 30.0
     engine.plan = SimpleNamespace()  # type: ignore[assignment]
     return engine
 
@@ -85,7 +87,7 @@ def test_progress_pauses_without_a_server_and_never_decreases() -> None:
     engine.plan = None  # The server has died.
     now += 40
     assert stats.progress == pytest.approx(0.5)
-    engine.plan, engine._progress.elapsed_s = SimpleNamespace(), 45.0  # type: ignore[assignment]
+    engine.plan, engine.progress.elapsed_s = SimpleNamespace(), 45.0  # type: ignore[assignment]
     assert stats.progress == pytest.approx(0.5), "the new server's clock is behind"
     now += 10
     assert stats.progress == pytest.approx(0.55)

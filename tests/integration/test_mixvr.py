@@ -101,8 +101,8 @@ def test_single_worker_without_noise_finds_the_minimum() -> None:
         optimizer.step()
 
 
-def model_sync_at(round: int, text: str = "mixvr") -> Any:
-    """Return a fake `ModelSync` of a worker that joined in the given round."""
+def status_at(round: int, text: str = "mixvr") -> Any:
+    """Return a fake `SessionStatus` of a worker that joined in the given round."""
     joined = {"joined_at_start": round == 0, "position": Position(1, round)}
     return SimpleNamespace(method=parse_method(text), round=0, **joined)
 
@@ -114,10 +114,10 @@ def make_optimizer(model: nn.Module, loss: Any) -> MixVR:
 def test_optimizer_adopts_the_method_options_of_the_run() -> None:
     model = nn.Linear(2, 1)
     optimizer = make_optimizer(model, lambda: (model.weight.sum() + model.bias) ** 2)
-    optimizer.prepare_sync(model_sync_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"))
+    optimizer.prepare_sync(status_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"))
     assert optimizer._method == parse_method("mixvr:budget=4,sync_fraction=0.5,schedule=fixed")
     with pytest.raises(ConfigError, match="the run's method is dppf, not mixvr"):
-        make_optimizer(model, lambda: model.weight.sum()).prepare_sync(model_sync_at(0, "dppf"))
+        make_optimizer(model, lambda: model.weight.sum()).prepare_sync(status_at(0, "dppf"))
 
 
 @pytest.mark.parametrize("round_", [0, 1, 2, 40])
@@ -128,7 +128,7 @@ def test_new_worker_starts_at_the_step_count_of_the_others(round_: int) -> None:
     """
     model = nn.Linear(2, 1)
     optimizer = make_optimizer(model, lambda: model.weight.sum())
-    vector = optimizer.prepare_sync(model_sync_at(round_, "mixvr:budget=8,sync_fraction=0.25"))
+    vector = optimizer.prepare_sync(status_at(round_, "mixvr:budget=8,sync_fraction=0.25"))
     assert optimizer.param_groups[0]["t"] == 1 + round_ * 7
     assert (vector is None) == (round_ > 0)
 
@@ -142,7 +142,7 @@ def test_synchronization_steps_averages_and_corrects() -> None:
 
     optimizer, model_sync = (
         make_optimizer(model, loss),
-        model_sync_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"),
+        status_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"),
     )
     state = optimizer.state[model.weight]
     assert optimizer.prepare_sync(model_sync) is not None
@@ -170,7 +170,7 @@ def test_estimator_follows_weights_that_were_overwritten() -> None:
         return (model.weight**4).sum()
 
     optimizer = make_optimizer(model, loss)
-    optimizer.prepare_sync(model_sync_at(6, "mixvr:schedule=fixed"))
+    optimizer.prepare_sync(status_at(6, "mixvr:schedule=fixed"))
     for _ in range(3):
         with torch.no_grad():
             model.weight.copy_(torch.randn(1, 3))
@@ -194,7 +194,7 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
     view = FlatModel(model)
     engine = WorkerStateMachine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     session = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
-    engine._run.config = RunConfig(method=text)
+    engine.run.config = RunConfig(method=text)
     [model_sync] = session.model_syncs
     before, anchor, correction = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
     for update in (
@@ -210,14 +210,14 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
 def test_optimizer_state_survives_a_state_dict_round_trip() -> None:
     model = nn.Linear(3, 1)
     optimizer = make_optimizer(model, lambda: model.weight.sum())
-    optimizer.prepare_sync(model_sync_at(0))
+    optimizer.prepare_sync(status_at(0))
     for _ in range(3):
         optimizer.take_step(lambda: (model.weight**2).sum())
     restored = make_optimizer(model, lambda: model.weight.sum())
     restored.load_state_dict(optimizer.state_dict())
     assert restored.param_groups[0]["t"] == 4
     assert str(restored.state_dict()) == str(optimizer.state_dict())
-    assert restored.prepare_sync(model_sync_at(5, "mixvr:budget=8,sync_fraction=0.25")) is None
+    assert restored.prepare_sync(status_at(5, "mixvr:budget=8,sync_fraction=0.25")) is None
     assert restored.param_groups[0]["t"] == 36
     torch.testing.assert_close(restored.state[model.weight]["d"], optimizer.state[model.weight]["d"])
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import zlib
+from dataclasses import fields
 from pathlib import Path
 
 import psutil
@@ -14,7 +15,6 @@ from processes import Process, Processes, descendants, status_of, wait_until
 from rank_script import model_of
 
 import loscar
-from loscar._sync.ddp_ranks import BROADCAST_PROPERTIES
 from loscar.session import Session
 
 pytestmark = pytest.mark.timeout(200)
@@ -63,7 +63,7 @@ def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes
 
 def test_every_session_property_is_available_on_all_ranks() -> None:
     public = {name for name, value in vars(Session).items() if isinstance(value, property) and name[0] != "_"}
-    assert public == {*BROADCAST_PROPERTIES, "closed", "layout"}
+    assert public - {"status"} <= {field.name for field in fields(loscar.SessionStatus)}
 
 
 def test_several_ranks_need_no_subclass_of_session() -> None:

@@ -146,7 +146,10 @@ def test_tied_weights_stay_tied(net: Net) -> None:
 def test_unflatten_gives_each_weight_its_own_storage(net: Net, shards: int) -> None:
     """Otherwise a model that is quantized after the run would keep its old weights in memory."""
     view = FlatModel(net)
-    shard_views = [view.shard_view(Shard(index, shards)) for index in range(shards)]
+    shard_views = [
+        view.range_view(shard.coordinate_range(view.layout.num_parameters)[0], shard.slice_layout(view.layout))
+        for shard in (Shard(index, shards) for index in range(shards))
+    ]
     values = view.read_parameters()
     addresses = {parameter.data_ptr() for parameter in net.parameters()}
     storages = [weakref.ref(storage) for storage in view.storages]

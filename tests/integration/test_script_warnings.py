@@ -55,7 +55,7 @@ def fingerprint(
         assert nn.Module._compiled_call_impl is None, "later steps are not observed"
         assert run.session is not None
         run.session.close()
-    return run.session._properties.stats.batch_fingerprint
+    return run.session.internals.servers.stats.batch_fingerprint
 
 
 @pytest.mark.slow

@@ -21,11 +21,12 @@ import numpy as np
 import pytest
 import torch
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
+from session_engine import engine_of
 from torch import Tensor, nn
 
 import loscar
-from loscar._sync import connection_runner
 from loscar._sync.communicator import Communicator
+from loscar._sync.event_loop import get_shared_loop
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -84,9 +85,9 @@ def test_busy_event_loop_does_not_fail_state_dict_or_global_model(
     """With a large model on a slow machine, the event loop can be busy for a long time."""
     server, trainer = processes.server(*SERVER_FLAGS), Trainer()
     with join(server, trainer) as session:
-        monkeypatch.setattr(connection_runner, "CLOSE_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("loscar._sync.connection.CLOSE_TIMEOUT_S", 0.05)
         for call in (session.state_dict, lambda: session.global_model().__enter__()):
-            session._properties.primary_runner._loop.call_soon_threadsafe(time.sleep, 0.3)
+            get_shared_loop().call_soon_threadsafe(time.sleep, 0.3)
             call()
         monkeypatch.undo()
         session.close()
@@ -161,8 +162,8 @@ def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
     assert np.array_equal(trainers[0].vector(), trainers[1].vector())
     for i, session in enumerate(sessions):
         assert session.slot == i
-        assert session.run_id == server.run_id
-        assert session.contributions == {"sent": 7, "included": 7, "deferred": 0, "outstanding": 0}
+        assert session.status.run_id == server.run_id
+        assert session.status.contributions == {"sent": 7, "included": 7, "deferred": 0, "outstanding": 0}
         assert [r.round for r in rounds[i]] == list(range(1, 8))
         assert [r.kind for r in rounds[i]] == ["train"] * 6 + ["final"]
         assert all(r.included for r in rounds[i])
@@ -196,7 +197,7 @@ def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytes
         trainer.train()
         assert not is_final()
         addresses = {p.data_ptr() for p in trainer.model.parameters()}
-        anchor_ref = weakref.ref(session._engine.anchor.vector)
+        anchor_ref = weakref.ref(engine_of(session).anchor.vector)
     assert is_final()
     assert anchor_ref() is None, "the copy of the global model is freed"
     assert addresses.isdisjoint(p.data_ptr() for p in trainer.model.parameters()), "parameters are unflattened"
@@ -225,7 +226,7 @@ def test_sessions_run_sequentially_and_concurrently(processes: Processes) -> Non
         trainer = Trainer()
         with join(server, trainer) as session:
             trainer.run(session)
-        assert session.contributions["included"] == 4
+        assert session.status.contributions["included"] == 4
     # Two sessions share this thread. Their rounds overlap with training, so neither waits for the other.
     trainers = [Trainer(0), Trainer(1)]
     with join(servers[2], trainers[0]) as first, join(servers[3], trainers[1]) as second:
@@ -360,7 +361,7 @@ def test_nan_is_never_sent(processes: Processes) -> None:
         corrupt_and_step(session)
     assert departure_reason(server, "w") == "failed"
     assert not status_of(server.address).rejection_counts
-    assert session.contributions["sent"] == session.contributions["included"]
+    assert session.status.contributions["sent"] == session.status.contributions["included"]
 
 
 def test_schedule_without_any_steps_is_rejected_and_the_worker_leaves(processes: Processes) -> None:
@@ -438,7 +439,7 @@ def test_an_overlapped_step_never_blocks(processes: Processes, freeze_server: Ca
     server = processes.server("--min-workers", "1")
     trainer = Trainer()
     with join(server, trainer) as session:
-        wait_until(lambda: trainer.step(session) or session.contributions["included"] >= 3, "rounds advance")
+        wait_until(lambda: trainer.step(session) or session.status.contributions["included"] >= 3, "rounds advance")
         freeze_server(server)
         slowest, steps = 0.0, 0
         end = time.monotonic() + 1.0
@@ -450,13 +451,15 @@ def test_an_overlapped_step_never_blocks(processes: Processes, freeze_server: Ca
             steps += 1
         assert steps > 50
         assert slowest < 0.3, "a step waited for the server"
-        assert session.idle_s == 0
-        assert session.contributions["outstanding"] <= 1
-        before = session.contributions["included"]
+        assert session.status.idle_s == 0
+        assert session.status.contributions["outstanding"] <= 1
+        before = session.status.contributions["included"]
         server.signal(signal.SIGCONT)
-        wait_until(lambda: trainer.step(session) or session.contributions["included"] > before + 2, "rounds resume")
-        assert session.reconnects == 0
-        assert session.idle_fraction == 0
+        wait_until(
+            lambda: trainer.step(session) or session.status.contributions["included"] > before + 2, "rounds resume"
+        )
+        assert session.status.reconnects == 0
+        assert session.status.idle_fraction == 0
     assert departure_reason(server, "w") == "finished"
 
 
@@ -486,16 +489,16 @@ def test_blocking_step_waits_and_counts_idle_time(
     with join(server, trainer) as session:
         for _ in range(6):
             trainer.step(session)
-        assert session.idle_s > 0
-        before = session.idle_s
+        assert session.status.idle_s > 0
+        before = session.status.idle_s
         freeze_server(server)
         release = threading.Timer(0.6, server.signal, [signal.SIGCONT])
         release.start()
         for _ in range(4):
             trainer.step(session)
         release.join()
-        assert session.idle_s - before >= 0.5
-        assert 0 < session.idle_fraction <= 1
+        assert session.status.idle_s - before >= 0.5
+        assert 0 < session.status.idle_fraction <= 1
         # A signal handler can interrupt the wait, so that the loop can exit.
         freeze_server(server)
         threading.Timer(0.2, session.interrupt).start()
@@ -510,7 +513,7 @@ def test_waiting_worker_logs_the_reason_and_the_progress(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("loscar._sync.wait_log.INITIAL_LOG_INTERVAL_S", 0.2)
-    monkeypatch.setattr("loscar._sync.blocking_calls.WAIT_POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr("loscar.session.WAIT_POLL_INTERVAL_S", 0.1)
     server = processes.server(*SERVER_FLAGS[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
         joining = pool.submit(join, server, Trainer(), "early")
@@ -554,7 +557,7 @@ def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkey
     def broken(_: object) -> None:
         raise ZeroDivisionError("the cause")
 
-    monkeypatch.setattr(session._engine, "on_message", broken)
+    monkeypatch.setattr(engine_of(session), "on_message", broken)
     with pytest.raises(SessionFailedError, match="ZeroDivisionError") as caught:
         trainer.run(session)
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
@@ -601,7 +604,7 @@ def test_new_worker_starts_at_its_anchor(processes: Processes, monkeypatch: pyte
 
     def recording(self: WorkerStateMachine, opened: RoundOpened, *args: Any) -> Any:
         effects = snapshot(self, opened, *args)
-        if self.name == "late" and effects:
+        if self.membership.name == "late" and effects:
             sent.append(float(np.abs(self.contribution_log.records[opened.plan.round].sent).max()))
         return effects
 
@@ -613,12 +616,14 @@ def test_new_worker_starts_at_its_anchor(processes: Processes, monkeypatch: pyte
 
     def run_new_worker() -> None:
         with join(server, late, "late") as session:
-            wait_until(lambda: session.step() or session.contributions["included"] >= 3, "the new worker contributes")
+            wait_until(
+                lambda: session.step() or session.status.contributions["included"] >= 3, "the new worker contributes"
+            )
             session.close()
         done.set()
 
     with join(server, first, "first") as session:
-        wait_until(lambda: first.step(session) or session.contributions["included"] >= 2, "rounds advance")
+        wait_until(lambda: first.step(session) or session.status.contributions["included"] >= 2, "rounds advance")
         thread = threading.Thread(target=run_new_worker, name="late")
         thread.start()
         wait_until(lambda: first.step(session) or done.is_set(), "the new worker is done")
@@ -692,8 +697,8 @@ def test_forked_data_loaders_work_during_a_session(processes: Processes) -> None
                     session.step()
                     batches += 1
                 assert batches == 6
-            assert session.reconnects == 0
-            assert session.contributions["included"] > 10
+            assert session.status.reconnects == 0
+            assert session.status.contributions["included"] > 10
         print("all epochs done")
         """
     )

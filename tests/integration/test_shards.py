@@ -143,11 +143,11 @@ def test_sharded_run_equals_an_unsharded_run(processes: Processes) -> None:
     assert np.array_equal(unsharded, sharded)
     assert [session.slot for session in sessions] == [0, 1]
     for session in sessions:
-        assert len(session._properties.model_syncs) == 3
-        counts = session.contributions
+        assert len(session.internals.servers.model_syncs) == 3
+        counts = session.status.contributions
         assert counts["sent"] == counts["included"] >= 3 * 6
         values = session.layout.num_parameters + session.layout.buffer_size
-        assert session.bytes_up >= 5 * 4 * values  # No worker has unsent progress in the final round.
+        assert session.status.bytes_up >= 5 * 4 * values  # No worker has unsent progress in the final round.
 
 
 def test_overlapped_workers_end_with_the_global_model_of_all_shards(processes: Processes) -> None:
@@ -170,8 +170,8 @@ def test_overlapped_workers_end_with_the_global_model_of_all_shards(processes: P
         assert sum(record.kind == "final" for record in shard_records) == 2
         assert sum(record.kind == "train" for record in shard_records) >= 4
     for session in sessions.values():
-        assert session.contributions["outstanding"] == 0
-    assert sessions["w0"].idle_fraction < 0.5, "w0 waits only for the final round"
+        assert session.status.contributions["outstanding"] == 0
+    assert sessions["w0"].status.idle_fraction < 0.5, "w0 waits only for the final round"
     status = [status_of(server.address) for server in servers]
     assert status[0].stop_reason == "w0 has taken 400 steps"
     assert status[1].stop_reason == "the run is over at shard 0"
@@ -207,9 +207,9 @@ def test_a_shard_that_dies_and_comes_back_leaves_the_others_running(processes: P
     assert np.array_equal(trainers["w0"].vector(), trainers["w1"].vector())
     for session in sessions.values():
         session.close()
-        counts = session.contributions
+        counts = session.status.contributions
         assert counts["sent"] == counts["included"] + counts["deferred"]
-        assert session.reconnects >= 1
+        assert session.status.reconnects >= 1
     assert [status_of(s.address).term for s in servers] == [2 if i == lost else 1 for i in range(2)]
 
 
@@ -224,12 +224,14 @@ def test_new_worker_gets_the_state_of_every_shard(processes: Processes) -> None:
         train(sessions, trainers, joining.done, "the new worker has joined")
         sessions["w1"] = joining.result()
     assert sessions["w1"].slot == 1
-    assert [model_sync.communicator._engine.slot for model_sync in sessions["w1"]._properties.model_syncs] == [1, 1]
-    merged = {name: session.contributions["included"] for name, session in sessions.items()}
+    assert [
+        model_sync.communicator._engine.membership.slot for model_sync in sessions["w1"].internals.servers.model_syncs
+    ] == [1, 1]
+    merged = {name: session.status.contributions["included"] for name, session in sessions.items()}
     train(
         sessions,
         trainers,
-        lambda: all(s.contributions["included"] >= merged[n] + 4 for n, s in sessions.items()),
+        lambda: all(s.status.contributions["included"] >= merged[n] + 4 for n, s in sessions.items()),
         "both workers contribute",
     )
     for session in sessions.values():
@@ -242,14 +244,14 @@ def test_restarted_worker_resumes_with_all_shards(processes: Processes) -> None:
     sessions = join_all(servers, trainers)
     train(sessions, trainers, lambda: all(round_of(s) >= 3 for s in servers), "rounds advance")
     state = sessions["w0"].state_dict()
-    sent, steps = sessions["w0"].contributions["sent"], sessions["w0"].steps
+    sent, steps = sessions["w0"].status.contributions["sent"], sessions["w0"].steps
     sessions["w0"].close()
     with pytest.raises(ConfigError, match="saved with 2 shards, but the run has 1"):
         loscar.join(servers[0].address, Trainer(0).model, state_dict=state)
     trainers["w0"] = Trainer(5)
     with loscar.join(addresses(servers), trainers["w0"].model, state_dict=state) as session:
         assert (session.name, session.steps, session.slot) == ("w0", steps, 0)
-        assert session.contributions["sent"] == sent
+        assert session.status.contributions["sent"] == sent
         sessions["w0"] = session
         goals = [round_of(s) + 3 for s in servers]
         train(
@@ -352,7 +354,9 @@ def test_shard_layouts_concatenate_to_the_full_layout(processes: Processes) -> N
     sessions = join_all(servers, trainers)
     session = sessions["w0"]
     assert (
-        concat_shard_layouts([model_sync.communicator._engine.layout for model_sync in session._properties.model_syncs])
+        concat_shard_layouts(
+            [model_sync.communicator._engine.layout for model_sync in session.internals.servers.model_syncs]
+        )
         == session.layout
     )
     session.close()
@@ -418,7 +422,7 @@ def test_drain_sends_the_progress_of_all_shards(processes: Processes) -> None:
         draining = pool.submit(sessions["w1"].drain, DEADLINE_S)
         train({"w0": sessions["w0"]}, trainers, draining.done, "w1 has drained")
         assert draining.result()
-    for model_sync in sessions["w1"]._properties.model_syncs:
+    for model_sync in sessions["w1"].internals.servers.model_syncs:
         assert model_sync.drained
     for session in sessions.values():
         session.close()

@@ -255,7 +255,7 @@ def test_single_worker_run_matches_the_loop_without_a_session(processes: Process
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     session = train_in_run(server, model, 1, case.loop, "w", model)
     assert session.steps >= STEPS
-    assert session.contributions["included"] == ROUNDS + 1
+    assert session.status.contributions["included"] == ROUNDS + 1
     losses = train_without_session(expected, 1, case.loop, session.steps)
     assert min(losses[-5:]) < losses[0], "the loop must learn something"
     moved = np.linalg.norm(vector(expected) - before)
@@ -277,7 +277,7 @@ def test_two_workers_end_with_the_same_model(processes: Processes, name: str) ->
     assert np.array_equal(vector(models[0]), vector(models[1]))
     assert np.isfinite(vector(models[0])).all()
     assert not np.array_equal(vector(models[0]), before)
-    assert [s.contributions["included"] for s in sessions] == [ROUNDS + 1] * 2
+    assert [s.status.contributions["included"] for s in sessions] == [ROUNDS + 1] * 2
     assert all(m.head.weight is m.tokens.weight for m in models)
 
 
@@ -364,7 +364,7 @@ def test_compiled_and_uncompiled_workers_end_with_the_same_model(
         partial(train_in_run, server, models[1], 1, case.loop, "plain", models[1]),
     )
     assert np.array_equal(vector(models[0]), vector(models[1]))
-    assert [s.contributions["included"] for s in sessions] == [ROUNDS + 1] * 2
+    assert [s.status.contributions["included"] for s in sessions] == [ROUNDS + 1] * 2
     # The compiled module computes with the averaged parameters.
     tokens, _ = next(batches(9, 4))
     assert torch.allclose(fast(tokens), models[1](tokens), atol=1e-5)

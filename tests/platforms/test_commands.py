@@ -115,7 +115,7 @@ from tiny_task import Tiny
 model = Tiny().build_model()
 optimizer = Tiny().make_optimizer(model)
 with loscar.join(sys.argv[1], model, name="joined") as session:
-    assert len({time.sleep(0.001) or session.elapsed_s for _ in range(5)}) == 5, "the session's clock is too coarse"
+    assert len({time.sleep(0.001) or session.status.elapsed_s for _ in range(5)}) == 5, "the clock is too coarse"
     while not session.finished:
         model(torch.randn(8, 12)).square().mean().backward()
         optimizer.step()

@@ -148,7 +148,7 @@ def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype)
         node = run.check_server(run.machine)
         s = last_round_indices(run)
         for worker, (y, _, x) in zip(run.workers, rounds, strict=True):
-            contribution = run.oracle.contributions[worker.engine.incarnation][-1]
+            contribution = run.oracle.contributions[worker.engine.membership.incarnation][-1]
             assert node.newly_included[contribution] == 1
             assert node.parent is not None
             delta = y[s] - node.parent.content.vector[s]

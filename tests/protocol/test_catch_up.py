@@ -136,10 +136,10 @@ def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
         for _ in range(reads_per_turn):
             read(2, joiner)
             server.drained(2)
-        if joiner.initialized and not waiting:
+        if joiner.run.initialized and not waiting:
             break
     read(2, joiner)
-    assert joiner.initialized
+    assert joiner.run.initialized
     assert not [notice for notice in server.logged(LogLine) if "diverged" in notice.text]
     assert server.machine.replica is not None
     np.testing.assert_array_equal(joiner.anchor.vector, server.machine.replica.vector)

@@ -93,7 +93,7 @@ class Target:
         """Run a round of the honest worker. If no client took part, check that the update is exact."""
         outcome: RoundOutcome = self.honest.round(1.0)
         assert outcome.members <= 2
-        own_bitmap = encode_bitmap([self.honest.engine.slot], self.honest.engine.slot + 1)
+        own_bitmap = encode_bitmap([self.honest.engine.membership.slot], self.honest.engine.membership.slot + 1)
         if outcome.included == [own_bitmap] or outcome.included == [own_bitmap.ljust(len(outcome.included[0]), b"\0")]:
             np.testing.assert_array_equal(outcome.change, np.float32(1.0) / outcome.members)
             self.undisturbed += 1
@@ -138,9 +138,9 @@ def valid_messages(target: Target) -> dict[str, WorkerMessage]:
     engine = make_engine(f"stranger {target.num_clients}", DIMENSION, (target.num_clients + 1).to_bytes(16, "little"))
     opened = target.honest.wait_open()
     position = target.honest.engine.anchor.position
-    checksum = opened.plan.checksum(target.honest.engine.config.seed, DIMENSION)  # type: ignore[union-attr]
+    checksum = opened.plan.checksum(target.honest.engine.run.config.seed, DIMENSION)  # type: ignore[union-attr]
     zeros = bytes(4 * opened.indices.size)
-    term = target.honest.engine.term
+    term = target.honest.engine.progress.term
     return {
         "hello": engine.make_hello(),
         "contribution": Contribution(term, opened.plan.round, 0, 0, zeros, checksum),

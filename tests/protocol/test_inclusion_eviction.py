@@ -114,7 +114,7 @@ def evict(cluster: Cluster, worker: SimWorker, last: int) -> None:
     state = cluster.machine.replica
     assert state is not None
     entries = state.inclusion.entries()
-    entries.pop(worker.engine.incarnation, None)
+    entries.pop(worker.engine.membership.incarnation, None)
     state.inclusion = InclusionTable({EVICTED_ENTRIES_KEY: InclusionEntry(last), **entries})
 
 
@@ -139,7 +139,7 @@ def disconnect_after_contributing(cluster: Cluster, *, arrived: bool) -> tuple[S
     if arrived:
         while not (
             cluster.machine.current_round is not None
-            and cluster.machine.current_round.has_received_all_buckets(worker.engine.slot)
+            and cluster.machine.current_round.has_received_all_buckets(worker.engine.membership.slot)
         ):
             cluster.deliver_up(worker)
         assert current_round(cluster) < round_
@@ -184,7 +184,7 @@ def test_evicted_worker_does_not_resend_a_confirmed_contribution() -> None:
     cluster.run(
         until=lambda: current_round(cluster) >= 3 and not worker.engine.contribution_log.outstanding and worker.open
     )
-    last = worker.engine.anchor.inclusion.entry_for(worker.engine.incarnation).round
+    last = worker.engine.anchor.inclusion.entry_for(worker.engine.membership.incarnation).round
     assert last in worker.engine.contribution_log.records, (
         "the record must be kept, because the round may still be undone"
     )

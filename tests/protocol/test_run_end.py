@@ -29,7 +29,7 @@ from loscar_core.server.status import build_status
 def included_steps(run: SlowLink) -> np.ndarray:
     """Return how many of the straggler's steps each coordinate of the global model contains."""
     assert run.oracle is not None
-    return run.oracle.track(run.machine).content.total_of(run.slow_worker.engine.incarnation)
+    return run.oracle.track(run.machine).content.total_of(run.slow_worker.engine.membership.incarnation)
 
 
 def test_final_round_after_a_restart_waits_for_a_straggler() -> None:

@@ -188,8 +188,8 @@ def test_worker_checkpoint_round_trips(worker: SimWorker) -> None:
     engine = new_engine(worker)
     import_worker(engine, decode_worker_state(arrays))
     saved_again = encode_worker_state(export_worker(engine))
-    assert engine.incarnation != worker.engine.incarnation
-    assert worker_id_of(engine.incarnation) == worker_id_of(worker.engine.incarnation)
+    assert engine.membership.incarnation != worker.engine.membership.incarnation
+    assert worker_id_of(engine.membership.incarnation) == worker_id_of(worker.engine.membership.incarnation)
     assert_same(saved_again, arrays)
     assert not any(np.shares_memory(array, saved_again[name]) for name, array in arrays.items())
     original, restored = worker.engine, engine
@@ -204,14 +204,14 @@ def test_worker_checkpoint_round_trips(worker: SimWorker) -> None:
         )
     # The checkpoint omits the values that the last round replaced.
     hello = replace(original.make_hello(), previous_checksum=None)
-    assert hello == _hello_with_incarnation(restored, original.incarnation)
+    assert hello == _hello_with_incarnation(restored, original.membership.incarnation)
     assert original.contribution_log.outstanding == restored.contribution_log.outstanding == 1
 
 
 def _hello_with_incarnation(engine: WorkerStateMachine, incarnation: bytes) -> Any:
-    original, engine._membership.incarnation = engine.incarnation, incarnation
+    original, engine.membership.incarnation = engine.membership.incarnation, incarnation
     hello = engine.make_hello()
-    engine._membership.incarnation = original
+    engine.membership.incarnation = original
     return hello
 
 
@@ -314,7 +314,7 @@ def test_resumed_worker_takes_part_in_the_final_round() -> None:
     successor = resume_worker(cluster, dead, saved)
     cluster.run()
     included = cluster.check_server(cluster.machine).included_sum
-    total = included[dead.engine.incarnation] + included[successor.engine.incarnation]
+    total = included[dead.engine.membership.incarnation] + included[successor.engine.membership.incarnation]
     np.testing.assert_allclose(total, steps + successor.progress, atol=1e-4)
 
 
@@ -335,7 +335,7 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
     for _ in range(3):
         cluster.run(until=lambda: reached_round(cluster, cluster.workers[0].engine.anchor.position.round + 1))
         dead = incarnations[-1]
-        while not dead.session.has_joined or dead.posted or dead.engine.previous_process_may_be_running:
+        while not dead.session.has_joined or dead.posted or dead.engine.membership.predecessor_may_be_active:
             cluster.step()
         saved = save_worker(dead)
         progress_at_save = dead.progress.copy()
@@ -397,7 +397,7 @@ def test_contribution_included_in_a_term_after_the_checkpoint_is_not_counted_twi
     saved, at_save, progress_at_save = save_worker(dead), accounted_progress(cluster, dead), dead.progress.copy()
     restart_server(cluster)
     cluster.run(until=lambda: dead.engine.anchor.position.round == round_)
-    assert dead.engine.anchor.inclusion.entry_for(dead.engine.incarnation).round == round_
+    assert dead.engine.anchor.inclusion.entry_for(dead.engine.membership.incarnation).round == round_
     upper_bound = at_save + (dead.progress - progress_at_save)
     successor = resume_worker(cluster, dead, saved)
     cluster.run(until=lambda: successor.engine.anchor.position.round >= round_ + 5)

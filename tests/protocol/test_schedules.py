@@ -93,8 +93,8 @@ def test_partly_included_contribution_subtracts_only_the_included_buckets() -> N
     state = run.machine.replica
     assert state is not None
     assert state.position.round == 1
-    assert state.inclusion.entry_for(first.engine.incarnation).buckets == 0b111
-    assert state.inclusion.entry_for(second.engine.incarnation).buckets == 0b011
+    assert state.inclusion.entry_for(first.engine.membership.incarnation).buckets == 0b111
+    assert state.inclusion.entry_for(second.engine.membership.incarnation).buckets == 0b011
     run.connect(second)
     run.drain()
     record = second.engine.contribution_log.records[1]

@@ -206,7 +206,7 @@ def test_workers_waiting_for_round_1_join_the_run_of_a_restarted_server(workers:
     run.connect_all()
     run.run()
     run.check_end()
-    assert {w.engine.run_id for w in run.workers} == {run.run_id}
+    assert {w.engine.run.run_id for w in run.workers} == {run.run_id}
 
 
 def test_term_of_another_run_is_ignored() -> None:
@@ -220,15 +220,15 @@ def test_term_of_another_run_is_ignored() -> None:
     assert welcome.term == 1
     run = Cluster(1, RunConfig(rounds=3, seed=5), with_oracle=False)
     run.connect_all()
-    run.run(until=lambda: run.workers[0].engine.term > 0)
-    progress = run.workers[0].engine._progress
+    run.run(until=lambda: run.workers[0].engine.progress.term > 0)
+    progress = run.workers[0].engine.progress
     progress.term = progress.highest_seen_term = 9
     run.kill_server()
     run.run_id = b"another run's id"
     run.start_server()
     run.connect_all()
     run.run()
-    assert run.workers[0].engine.term == 1
+    assert run.workers[0].engine.progress.term == 1
 
 
 def test_worker_with_a_committed_round_does_not_join_another_run() -> None:

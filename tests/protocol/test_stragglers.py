@@ -80,7 +80,10 @@ def test_straggler_progress_follows_the_rounds_of_the_run() -> None:
     run = SlowLink(rounds=5000)
     run.run_until_straggler()
     run.run_for(100 * SLOW_S)
-    fractions = [w.engine.run_progress(w.engine.elapsed_s, 0) for w in (run.slow_worker, run.fast_workers[0])]
+    fractions = [
+        w.engine.run.config.progress(w.engine.last_round, w.engine.progress.elapsed_s, 0)
+        for w in (run.slow_worker, run.fast_workers[0])
+    ]
     assert fractions == pytest.approx([run.replica.position.round / 5000] * 2, rel=0.05)
 
 
@@ -104,7 +107,7 @@ def test_straggler_keeps_its_local_model_without_a_final_round() -> None:
 def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     """This holds however much of its contribution had reached the server."""
     run = SlowLink(num_parameters=1 << 13, aggregation=Aggregation.MEAN)
-    run.slow_worker.engine.set_message_bytes(64)
+    run.slow_worker.engine.builder.message_bytes = 64
     initial = run.workers[0].live.copy()
     run.run_until_straggler()
     num_interrupted = 0
@@ -292,7 +295,7 @@ def test_straggler_does_not_reduce_the_chunk_size_of_other_workers() -> None:
 def test_straggler_replica_is_freed_when_its_slot_expires_or_it_leaves() -> None:
     run = SlowLink()
     run.run_until_straggler()
-    stragglers, worker = run.machine.handler.stragglers, worker_id_of(run.slow_worker.engine.incarnation)  # type: ignore[attr-defined]
+    stragglers, worker = run.machine.handler.stragglers, worker_id_of(run.slow_worker.engine.membership.incarnation)  # type: ignore[attr-defined]
     run.cut(run.slow_worker)
     run.run_for(run.limits.slot_ttl_s / 2)
     assert worker in stragglers
@@ -403,10 +406,10 @@ def test_joining_worker_that_cannot_follow_the_rounds_gets_the_model_as_a_stragg
         run.run_for(SLOW_S / 2)
         run.deliver_up(late)
         run.deliver_down(late)
-        if late.engine.initialized:
+        if late.engine.run.initialized:
             break
     assert run.member(late).state is MemberState.STRAGGLER, run.describe()
-    assert late.engine.initialized
+    assert late.engine.run.initialized
 
 
 def test_open_round_includes_an_async_update() -> None:

@@ -50,7 +50,7 @@ def test_final_rounds_cover_the_entire_model(
         wire_dtype=wire_dtype,
         aggregation=Aggregation.MEAN,
     )
-    run.run(until=lambda: all(w.session.in_final_round for w in run.workers))
+    run.run(until=lambda: all(w.session.status.in_final_round for w in run.workers))
     mean, steps = np.mean([w.live for w in run.workers], axis=0), [w.steps for w in run.workers]
     run.run()
     run.check_end()
@@ -267,7 +267,7 @@ def assert_no_progress_lost(run: Cluster) -> None:
     run.check_end()
     last = run.check_server(run.machine)
     for worker in run.workers:
-        included = last.included_sum[worker.engine.incarnation]
+        included = last.included_sum[worker.engine.membership.incarnation]
         np.testing.assert_allclose(included, worker.progress, atol=1e-4, err_msg=worker.name)
 
 

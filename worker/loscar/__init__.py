@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from loscar._join import join
     from loscar.optim.lr_scheduler import lr_scheduler
     from loscar.round_record import RoundRecord
-    from loscar.session import Session
+    from loscar.session import Session, SessionStatus
 
 __all__ = [
     "AuthenticationError",
@@ -75,6 +75,7 @@ __all__ = [
     "ServerLostError",
     "Session",
     "SessionFailedError",
+    "SessionStatus",
     "SupersededError",
     "VersionMismatchError",
     "attach",
@@ -86,6 +87,7 @@ __all__ = [
 _LAZY_MODULES = {
     "RoundRecord": "round_record",
     "Session": "session",
+    "SessionStatus": "session",
     "attach": "_attach.attach",
     "join": "_join",
     "lr_scheduler": "optim.lr_scheduler",

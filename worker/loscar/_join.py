@@ -18,19 +18,16 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._sync.blocking_calls import Participant
 from loscar._sync.connection import ConnectionOptions
-from loscar._sync.connection_runner import JoinRequest
 from loscar._sync.ddp_ranks import RankBroadcast, resolve_process_group
 from loscar._sync.log_handler import install_default_handler
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._sync.round_reporter import SessionHooks
-from loscar._sync.shards import ShardedClient
+from loscar._sync.server_group import JoinRequest, ServerGroup, make_server_group
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import encode_metadata, model_metadata
-from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -93,7 +90,8 @@ def _reserve_default_name(servers: str) -> str:
                 continue
             session = reference()
             if session is not None and not session.closed:
-                if not session._is_abandoned:
+                internals = session.internals
+                if internals.is_in_block or internals.step_counter.thread_id != threading.get_ident():
                     continue
                 log.warning("closing the earlier session %s of this thread; pass name= to keep both open", name)
                 session.close()
@@ -105,7 +103,7 @@ def _reserve_default_name(servers: str) -> str:
 def _parse_run_name(run_name: str | None) -> bytes:
     """Return the 16-byte id of the named run, or no bytes for any run. Raises ConfigError if the name is no string."""
     if run_name is not None and not isinstance(run_name, str):
-        raise ConfigError(f"run_name must be the server's --run-name or a `Session.run_id`, got {run_name!r}")
+        raise ConfigError(f"run_name must be the server's --run-name or a `session.status.run_id`, got {run_name!r}")
     return run_id_from_name(run_name) if run_name else b""
 
 
@@ -154,7 +152,7 @@ def join(
         token: The run's access token. Defaults to the environment variable LOSCAR_TOKEN.
         name: Name of this worker, unique in the run. Defaults to the host name and process ID.
         slot: Index to request for this worker, which fixes the order of summation. None takes the lowest free index.
-        run_name: Join only the run with this `--run-name` or `Session.run_id`. If that run has ended, the model
+        run_name: Join only the run with this `--run-name` or `session.status.run_id`. If that run has ended, the model
             receives its final weights and the session is finished immediately.
         local_steps: Steps between a merge and the next upload, or "auto" to wait for `sync_interval_s` instead.
             None uses the server's setting.
@@ -238,8 +236,8 @@ def join(
     make_sync_schedule(overrides, 1, 1.0, None, 0.0)  # Validates the overrides before connecting.
     observer, seen_end_marker = _internal_options.get()
 
-    def join_run(flat_model: FlatModel) -> Session:
-        """Join from this process alone. With several ranks, only rank 0 calls this."""
+    def make_servers() -> ServerGroup:
+        """Create the worker's side of the run. With several ranks, only rank 0 calls this."""
 
         secret = os.urandom(16)
         incarnation = make_incarnation_id(secret, os.urandom(16))
@@ -250,20 +248,7 @@ def join(
         ]
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
-        client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, observer))
-        participant = Participant(client)
-        if state_dict is not None:
-            participant.load_state_dict(state_dict)
-            for argument, given, saved in (("name", name, client.name), ("slot", slot, client.slot)):
-                if given not in (None, saved):
-                    log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
-        local_session = Session(flat_model, participant)
-        try:
-            participant.join()
-        except BaseException as error:
-            local_session._close_after(error)
-            raise
-        return local_session
+        return make_server_group(flat_model, request, options, SessionHooks(on_round, observer))
 
     servers_key = repr(addresses)
     worker_name = _reserve_default_name(servers_key) if name is None else name
@@ -272,19 +257,18 @@ def join(
         settings = encode_metadata({**model_metadata(model), **(metadata or {})})
         flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
         flat_model.shadow_weights.register_hooks()
-        if group is None:
-            session = join_run(flat_model)
-        else:
-            ranks = RankBroadcast(group, flat_model, connect_timeout_s)
-            ranks.join(lambda: join_run(flat_model)._hand_over())
-            session = Session(flat_model, ranks)
+        ranks = None if group is None else RankBroadcast(group, flat_model, connect_timeout_s)
+        session = Session(flat_model, ranks, make_servers, overrides, state_dict)
     except BaseException:
         if name is None:
             del _default_names[servers_key, worker_name]
         raise
     if name is None:
         _default_names[servers_key, worker_name] = ref(session)
-    post_step_hook.add_listener(session._after_step)
+    if state_dict:
+        for argument, given, saved in (("name", name, session.name), ("slot", slot, session.slot)):
+            if given not in (None, saved):
+                log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
     if optimizer is not None:
         flat_model.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # It may be about to take a step.
         session.register_optimizer(optimizer)

@@ -10,7 +10,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from loscar._sync.shards import ShardedClient
+from loscar._sync.connection import Connection
+from loscar._sync.model_sync import ModelSync
 from loscar_core.data.sample_ranges import UNBOUNDED_RANGE_END, DataAssignment, SampleRange, sample_indices
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN
@@ -46,10 +47,11 @@ class AssignedBatchSampler:
 
     drop_last = False
 
-    def __init__(self, client: ShardedClient, spec: DataAssignment, batch_size: int) -> None:
+    def __init__(self, spec: DataAssignment, batch_size: int, connection: Connection, sync: ModelSync) -> None:
         self.batch_size = batch_size
-        self._client = client
-        cursors = client.primary_runner.connection.data_cursors
+        self._connection = connection
+        self._sync = sync
+        cursors = connection.data_cursors
         self._cursor = cursors.cursor_for_dataset(spec, batch_size)
         self._condition = cursors.condition
 
@@ -89,7 +91,7 @@ class AssignedBatchSampler:
         with self._condition:
             pass_number = cursor.begin_loader_pass(batch_size=self.batch_size, **pass_options)
         for num_yielded in range(max_batches):
-            if num_yielded and self._client.finished and max_batches == UNBOUNDED_RANGE_END:
+            if num_yielded and self._sync.finished and max_batches == UNBOUNDED_RANGE_END:
                 return
             if pass_number != cursor.num_passes:
                 raise ConfigError(f"two loaders read the dataset {spec.name!r} at the same time").with_hint(
@@ -102,26 +104,24 @@ class AssignedBatchSampler:
 
     def _next_ranges(self) -> list[SampleRange]:
         """Return the next batch as ranges of the shuffled dataset, waiting for the server if none are assigned."""
-        client = self._client
-        runner = client.primary_runner
         started_s = time.perf_counter()
         has_waited = False
         while True:
-            client.primary.mailbox.raise_if_failed()
+            self._sync.mailbox.raise_if_failed()
             with self._condition:
                 ranges = self._cursor.next_batch()
                 if self._cursor.should_request_samples():
-                    runner.send_heartbeat()
+                    self._connection.request_heartbeat()
                 if ranges is None:
                     timed_out = time.perf_counter() >= started_s + MAX_WAIT_FOR_SAMPLES_S
-                    if timed_out or client.finished or not runner.connection.connected:
+                    if timed_out or self._sync.finished or not self._connection.connected:
                         self._cursor.choose_samples_without_server()
                     else:
                         has_waited = True
                         self._condition.wait(POLL_INTERVAL_S)
             if ranges is not None:
                 if has_waited:
-                    client.record_wait(time.perf_counter() - started_s)
+                    self._sync.stats.record_wait(time.perf_counter() - started_s)
                 return ranges
 
 

@@ -1,46 +1,90 @@
 """`Session`, the interface between a training loop and a run.
 
-The session decides which optimizer steps count, and passes every operation to its `Participant`. If several ranks form
-one worker, operations go through a `RankBroadcast`, which executes them on rank 0.
+The session belongs to the training thread. It implements the operations that block, on top of the non-blocking
+`ServerGroup`. If several ranks form one worker, only rank 0 has servers: `Session._call` runs an operation there, and
+gives the other ranks its result, the new status and the model.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import threading
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import fields
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import wait
+from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
+import numpy as np
+import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import Self
 
-from loscar._sync.blocking_calls import Participant
+from loscar._sync.allreduce import AllReduce
 from loscar._sync.ddp_ranks import RankBroadcast, multi_rank_split_error
+from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.pickled_session import PickledSessionStub
-from loscar._sync.shards import ShardedClient, read_model_values
-from loscar._torch.backward_pass import after_backward
+from loscar._sync.progress_log import ProgressLogger
+from loscar._sync.server_group import ServerGroup
+from loscar._sync.status import SessionStatus
+from loscar._sync.step_counter import StepCounter
+from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
+from loscar._sync.wait_log import WaitLogger
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.data import AssignedBatchSampler, make_dataset_spec
 from loscar_core.data.sample_ranges import DataAssignment
-from loscar_core.errors import SessionFailedError
-from loscar_core.methods import Method
+from loscar_core.errors import (
+    ConfigError,
+    InterruptedRunError,
+    MalformedMessageError,
+    NonFiniteError,
+    ServerLostError,
+    SessionFailedError,
+    StopDeniedError,
+)
+from loscar_core.protocol.allreduce import AllReduceChunk
+from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.protocol.model_layout import Layout
-from loscar_core.protocol.term_history import Position
+from loscar_core.worker.sync_schedule import TrainingAction
+from loscar_proto.rpc.address import parse_servers
+
+__all__ = ["Session", "SessionStatus"]
 
 T = TypeVar("T")
 
-MAX_DEFERRED_STEPS = 16
-"""Number of `step` calls that may wait for an optimizer step. A gradient scaler can skip several steps in a row."""
+log = logging.getLogger("loscar.worker")
 
+WAIT_POLL_INTERVAL_S = 1.0
+ALL_REDUCE_POLL_S = 0.1
 MAX_ERROR_DETAIL_LENGTH = 500
+
+
+@dataclass(slots=True)
+class SessionInternals:
+    """The parts of a session that `loscar.attach` and the integrations work with. They are not a public API.
+
+    Attributes:
+        ranks: The ranks that form the worker, or None if this process is a worker by itself.
+        servers: The worker's side of the run. None on all ranks but the first.
+        on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
+        is_in_block: Whether a `with` block will close the session.
+    """
+
+    flat_model: FlatModel
+    step_counter: StepCounter
+    ranks: RankBroadcast | None
+    servers: ServerGroup | None = None
+    on_final_model: Callable[[], None] = lambda: None
+    is_in_block: bool = False
 
 
 class Session:
@@ -58,6 +102,10 @@ class Session:
 
     Copying or pickling a session gives a placeholder that takes part in no run.
 
+    Attributes:
+        closed: Whether this worker has left the run.
+        layout: Names, shapes and dtypes of the tensors that the run averages.
+
     Example:
         >>> with loscar.join(address, model) as session:
         ...     for inputs, targets in loader:
@@ -72,26 +120,145 @@ class Session:
         True
     """
 
-    def __init__(self, flat_model: FlatModel, backend: Participant | RankBroadcast) -> None:
+    def __init__(
+        self,
+        flat_model: FlatModel,
+        ranks: RankBroadcast | None,
+        make_servers: Callable[[], ServerGroup],
+        overrides: SyncScheduleOverrides,
+        state_dict: Mapping[str, Any] | None,
+    ) -> None:
+        self.closed = False
+        self.layout = flat_model.layout
         self._flat_model = flat_model
-        self._backend = backend
-        if isinstance(backend, RankBroadcast):
-            self._ranks: RankBroadcast | None = backend
-            self._participant = backend.participant  # None except on rank 0.
-            self._properties = cast(ShardedClient, backend.properties)
-        else:
-            self._ranks = None
-            self._participant = backend
-            self._properties = backend.client
-        self._optimizer: Optimizer | None = None  # Its steps count without a call of `step`.
-        self._deferred_steps = 0  # Calls of `step` that are not counted yet, or -1 if the optimizer's step came first.
-        self._has_uncounted_step = False  # Whether an optimizer has stepped since the last call of `step`.
-        self._keeps_edits = False  # Whether the loop may be applying its weight constraints to the final model.
-        self._is_step_skipped = False  # Whether the optimizer's current step leaves the model unchanged.
-        self._is_in_block = False
-        self._training_thread = threading.get_ident()
-        # This also keeps the session and its optimizer hook alive if the caller drops the result of `join`.
+        self._ranks = ranks
+        self._step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
+        self.internals = SessionInternals(flat_model, self._step_counter, ranks)
+        self._pid = os.getpid()
+        self._interrupted = False
+        self._deadline_s = math.inf  # At which `finish` or `drain` stops waiting.
+        self._progress_log = ProgressLogger()
+        self._wait_log: WaitLogger | None = None  # Created when the worker starts to wait for the end of the run.
+        self._num_all_reduces = 0
+        self._num_unlabeled_all_reduces = 0
+        self._holds_global_model = False
+        self._warned_about_late_steps = False
+
+        def join() -> None:
+            servers = self.internals.servers = make_servers()
+            if state_dict is not None:
+                self._load_state_dict(state_dict)
+            if ranks is not None:
+                servers.disable_merge_time_budget()  # Every time slice would cost a broadcast of the model.
+            servers.connect(WaitLogger(servers).log_if_due)
+            servers.start_training(overrides)
+            self._synchronize()  # With `local_steps=0`, the first snapshot is due before the first step.
+
+        try:
+            self._call("join", join)
+        except BaseException as error:
+            self._close_after(error)
+            raise
+        # This also keeps the session and its optimizer hook alive if the caller drops the result of `join`. Exit
+        # handlers run in reverse order, so this one runs before the I/O thread stops.
         atexit.register(self._disconnect)
+        post_step_hook.add_listener(self._step_counter.on_optimizer_step)
+
+    def _call(self, description: str, function: Callable[[], T]) -> T:
+        """Call `function` in the process that talks to the servers. With several ranks, all get rank 0's result."""
+        if self._ranks is None:
+            return function()
+        if self.closed:
+            raise SessionFailedError("the session was closed")
+        return self._ranks.call(description, function, lambda: self._servers.status)
+
+    @property
+    def _servers(self) -> ServerGroup:
+        """The servers, for code that runs within `_call`."""
+        assert self.internals.servers is not None
+        return self.internals.servers
+
+    @property
+    def _is_open(self) -> bool:
+        """Whether the worker has not left, and this is the process that joined rather than a forked child."""
+        return not self.closed and os.getpid() == self._pid
+
+    # --- State ----------------------------------------------------------------------------------------------
+
+    @property
+    def status(self) -> SessionStatus:
+        """An immutable record of the worker's identity, timers, traffic and connection. Any thread may read it.
+
+        Example:
+            >>> status = session.status
+            >>> status.run_name, status.connected, status.reconnects
+            ('demo', True, 0)
+        """
+        return self._servers.status if self._ranks is None else self._ranks.status
+
+    @property
+    def finished(self) -> bool:
+        """Whether the run has ended and the model holds its final values. The training loop should then stop.
+
+        Example:
+            >>> session.finished
+            False
+        """
+        return self._servers.finished if self._ranks is None else self._ranks.status.finished
+
+    @property
+    def steps(self) -> int:
+        """Number of optimizer steps that this worker has taken, including those before it was resumed.
+
+        Example:
+            >>> session.step(train_step())
+            >>> session.steps
+            1
+        """
+        return self._servers.stats.steps if self._ranks is None else self._ranks.status.steps
+
+    @property
+    def round(self) -> int:
+        """Number of the last round that was merged into the model, or 0 before the first merge.
+
+        Example:
+            >>> print(f"round {session.round}")
+            round ...
+        """
+        return self._servers.primary.round if self._ranks is None else self._ranks.status.round
+
+    @property
+    def progress(self) -> float | None:
+        """Completed fraction of the run, from 0 to 1, or None if the run has no set end.
+
+        It follows whichever of `--rounds`, `--duration` and `--max-steps` is closest to its limit, and not this
+        worker's own steps. It is therefore about equal on all workers, including slow workers and those that join late.
+        It decreases only if the run gets a higher limit or is rolled back.
+
+        Example:
+            >>> 0 <= session.progress <= 1
+            True
+        """
+        return self._servers.stats.progress if self._ranks is None else self._ranks.status.progress
+
+    @property
+    def name(self) -> str:
+        """Name of this worker, which is unique in the run.
+
+        Example:
+            >>> session.name
+            'w0'
+        """
+        return self.status.name
+
+    @property
+    def slot(self) -> int:
+        """Index that the server assigned to this worker, from 0. It is unique among the current workers.
+
+        Example:
+            >>> generator = torch.Generator().manual_seed(session.slot)
+        """
+        return self.status.slot
 
     # --- Training -------------------------------------------------------------------------------------------
 
@@ -121,14 +288,9 @@ class Session:
             >>> session.steps
             1
         """
-        self._training_thread = threading.get_ident()
-        self._flat_model.constraints.on_session_step()
-        if self._optimizer is None and not self._defer_step():
-            self._count_step(loss)
-            self._keeps_edits = self._properties.finished and self._has_uncounted_step
-            self._has_uncounted_step = False
-        elif loss is not None:
+        if loss is not None and not self._step_counter.is_step_skipped and not self.finished:
             self.report_loss(loss)
+        self._step_counter.on_session_step(may_defer=not self.closed)
 
     def register_optimizer(self, optimizer: Optimizer) -> None:
         """Count every step of an optimizer automatically. Afterward, `step` only reports the loss.
@@ -142,7 +304,7 @@ class Session:
             >>> session.steps
             1
         """
-        self._optimizer = unwrap_optimizer(optimizer)
+        self._step_counter.optimizer = unwrap_optimizer(optimizer)
 
     def report_loss(self, loss: Tensor | float) -> None:
         """Report a training loss for logs and the server's status, without counting a step.
@@ -153,68 +315,112 @@ class Session:
         Example:
             >>> session.report_loss(0.25)
         """
-        if self._participant is not None:
-            self._participant.client.report_loss(loss)
+        servers = self.internals.servers
+        if servers is not None:
+            started_s = time.perf_counter()
+            servers.stats.losses.add(loss)
+            servers.stats.overhead_s += time.perf_counter() - started_s
 
-    def _after_step(self, optimizer: Optimizer) -> None:
-        """Handle a step of any optimizer in this process. Called by PyTorch's global optimizer hook."""
-        if optimizer is not self._optimizer and not self._flat_model.shadow_weights.is_tracking(optimizer):
-            return
-        self._training_thread = threading.get_ident()
-        # After the run has finished, every step is undone at once, so that the model can be saved at any time.
-        if optimizer is self._optimizer or (self._properties.finished and self._is_driven_by_hook):
-            after_backward(self._count_step)
-        elif optimizer is self._flat_model.constraints.edited_after:
-            # The loop edits its weights next, so this is the last safe moment for a merge.
-            after_backward(self._count_deferred_steps)
-        after_backward(self._record_optimizer_step)
+    def _count_step(self) -> None:
+        if self._step_counter.is_step_skipped:
+            if self.internals.servers is not None and not self.finished:
+                self._require_local_model()
+                self._synchronize()
+        elif self.finished:
+            self._restore_final_model(keep_parameters=False)
+        else:
+            self._call("step" if self._ranks is None else self._ranks.describe_step(), self._record_step)
+
+    def _record_step(self) -> None:
+        if self.closed:
+            raise SessionFailedError("step() after the session was closed")
+        self._require_local_model()
+        servers = self._servers
+        stats = servers.stats
+        data_cursors = servers.primary_connection.data_cursors
+        if not stats.steps and servers.status.splits_work and not data_cursors.follows_micro_batches:
+            raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
+                "join with `loscar worker -- COMMAND`, loscar.attach or a LoscarCallback, or start the server without "
+                "--steps and --split-work"
+            )
+        started_s = time.perf_counter()
+        idle_before_s = stats.idle_s
+        servers.record_step()
+        data_cursors.on_step()
+        self._synchronize()
+        if self._progress_log.is_due(stats.elapsed_s):
+            self._progress_log.log(servers.status)
+        stats.overhead_s += time.perf_counter() - started_s - (stats.idle_s - idle_before_s)
+
+    def _synchronize(self) -> None:
+        """Merge received updates and copy out model values for open rounds, blocking until the next step is allowed."""
+        while True:
+            action, versions = self._advance()
+            if action is TrainingAction.TRAIN or self._should_stop_waiting:
+                return
+            self._wait(versions)
+
+    def _advance(self) -> tuple[TrainingAction, MailboxVersions]:
+        """Call `ServerGroup.advance`, and reapply the weight constraints if that changed the model."""
+        servers = self._servers
+        model_versions = self._flat_model.versions
+        result = servers.advance()
+        if self._flat_model.versions != model_versions:
+            self._flat_model.constraints.apply()
+        if servers.finished:
+            self.internals.on_final_model()
+        return result
+
+    def _wait(self, versions: MailboxVersions) -> None:
+        """Block until the I/O thread has queued work newer than `versions`, for at most `WAIT_POLL_INTERVAL_S`."""
+        servers = self._servers
+        timeout_s = min(WAIT_POLL_INTERVAL_S, max(0.0, self._deadline_s - time.perf_counter()))
+        servers.stats.record_wait(wait_for_change(versions, timeout_s))
+        if servers.primary.drain_started or servers.in_final_round:  # Without steps, nothing else logs the progress.
+            self._wait_log = self._wait_log or WaitLogger(servers)
+            self._wait_log.log_if_due()
 
     @property
-    def _is_driven_by_hook(self) -> bool:
-        """Whether steps are counted in the optimizer hook, and not in `step`."""
-        return self._optimizer is not None or self._flat_model.constraints.edited_after is not None
+    def _should_stop_waiting(self) -> bool:
+        return self._interrupted or time.perf_counter() >= self._deadline_s
 
-    def _count_deferred_steps(self) -> None:
-        while self._deferred_steps >= 0:
-            self._deferred_steps -= 1
-            self._count_step()
+    def _require_local_model(self) -> None:
+        """Raise an error if a merge would be lost, or the module no longer has the parameters that the run averages."""
+        if self._holds_global_model:
+            raise SessionFailedError("this call is not allowed within global_model()")
+        if not self._servers.finished:
+            self._flat_model.change_detector.check()
 
-    def _record_optimizer_step(self) -> None:
-        self._has_uncounted_step = True
-        self._keeps_edits = self._properties.finished and self._is_driven_by_hook
+    def _restore_final_model(self, *, keep_parameters: bool) -> None:
+        """Undo changes to the model since the end of the run, because some libraries take a few more steps.
 
-    def _defer_step(self) -> bool:
-        """If the loop edits weights after optimizer steps, postpone counting this step and return True.
-
-        The optimizer hook then counts it, so that merges happen just before the loop's edit.
+        With `keep_parameters`, only the buffers are restored, so that the loop's clamping or normalization stays.
         """
-        if self._flat_model.constraints.edited_after is None or self.closed:
-            return False
-        if self.finished:
-            return True
-        if self._deferred_steps >= MAX_DEFERRED_STEPS:
-            return False  # The loop no longer uses that optimizer.
-        self._deferred_steps += 1
-        return True
 
-    def _count_step(self, loss: Tensor | float | None = None) -> None:
-        if self._is_step_skipped:
-            if self._participant is not None and not self._properties.finished:
-                self._participant.skip_step()
-        elif self._properties.finished:
-            self._backend.restore_final_model(keep_parameters=False)
-        else:
-            self._backend.step(loss)
+        def restore() -> None:
+            final = self._servers.final_model()
+            if final is None:  # With `--final-round none`, each worker keeps its own model.
+                return
+            parameters, buffers = final
+            if not self._flat_model.restore(None if keep_parameters else parameters, buffers):
+                return
+            if self._ranks is not None:
+                self._ranks.mark_model_changed()
+            if not self._warned_about_late_steps:
+                self._warned_about_late_steps = True
+                log.warning(
+                    "%s: steps after the run's end are undone. The model keeps the run's final values until the "
+                    "session is closed",
+                    self.name,
+                )
 
-    def _restore_final_model(self) -> None:
-        """Undo changes to the model since the end of the run, except for the loop's own weight constraints."""
-        self._backend.restore_final_model(keep_parameters=self._keeps_edits)
+        if self._can_call:
+            self._call("the end", restore)
 
-    def _call(self, description: str, function: Callable[[Participant], T]) -> T:
-        """Call `function` with the object that talks to the server. With several ranks, all get rank 0's result."""
-        if isinstance(self._backend, RankBroadcast):
-            return self._backend.call(description, function)
-        return function(self._backend)
+    @property
+    def _can_call(self) -> bool:
+        """Whether `_call` is still possible. A script may destroy its process group before the session."""
+        return not self.closed and (self._ranks is None or torch.distributed.is_initialized())
 
     # --- Data -----------------------------------------------------------------------------------------------
 
@@ -272,11 +478,11 @@ class Session:
         return self._make_sampler(make_dataset_spec(name, length, 1, seed, is_itemized=True), 1).iter_items()
 
     def _make_sampler(self, spec: DataAssignment, batch_size: int) -> AssignedBatchSampler:
-        if isinstance(self._backend, RankBroadcast):
+        if self._ranks is not None:
             raise multi_rank_split_error()
-        if not self._backend.is_open:
+        if not self._is_open:
             raise SessionFailedError("data can only be split in the process that has joined, until the session closes")
-        return AssignedBatchSampler(self._backend.client, spec, batch_size)
+        return AssignedBatchSampler(spec, batch_size, self._servers.primary_connection, self._servers.primary)
 
     # --- All-reduce -----------------------------------------------------------------------------------------
 
@@ -315,12 +521,55 @@ class Session:
             >>> session.all_reduce(torch.tensor([0.5, 2.0]), label="validation 1")
             tensor([0.5000, 2.0000])
         """
-        return self._backend.all_reduce(tensor, label, timeout_s, at_least)
-
-    def _average_over_ranks(self, tensors: Iterable[Tensor]) -> None:
-        """Replace each tensor in place by its mean over the ranks of this worker."""
+        device = tensor.device
         if self._ranks is not None:
-            self._ranks.average(tensors)
+            self._call("all_reduce", lambda: None)  # Detect a rank that makes another call before the sum would hang.
+            tensor = self._ranks.mean_on_host(tensor)
+        return self._call("all_reduce", lambda: self._all_reduce(tensor, label, timeout_s, at_least)).to(device)
+
+    def _all_reduce(self, tensor: Tensor, label: str | None, timeout_s: float, at_least: int) -> Tensor:
+        if not self._is_open:
+            raise SessionFailedError("all_reduce() after the session was closed, or in a forked process")
+        if label is None:  # Count the call even if it fails, because the other workers count theirs.
+            self._num_unlabeled_all_reduces += 1
+            label = f"#{self._num_unlabeled_all_reduces}"
+        if not tensor.is_floating_point():
+            raise ConfigError(f"all_reduce() needs a floating-point tensor, got {tensor.dtype}; cast it first")
+        if not 0 < timeout_s < math.inf or not 1 <= at_least < 1 << 31:
+            raise ConfigError(f"all_reduce() with timeout_s={timeout_s} and at_least={at_least}: out of range")
+        wire_dtype = torch.float64 if tensor.dtype == torch.float64 else torch.float32
+        values = tensor.detach().to(device="cpu", dtype=wire_dtype, copy=True).reshape(-1).numpy()
+        if values.size == 0:
+            return tensor.detach().clone()
+        if not np.isfinite(values).all():
+            raise NonFiniteError("all_reduce() of a tensor with NaN or infinity")
+        self._num_all_reduces += 1
+        request = AllReduceChunk(self._num_all_reduces, label, values.size, values.dtype.name, timeout_s, at_least)
+        try:
+            request.validate()
+        except MalformedMessageError as error:
+            raise ConfigError(str(error)) from None
+        mean = self._run_all_reduce(AllReduce(request, values))
+        return torch.from_numpy(mean).reshape(tensor.shape).to(tensor.dtype)
+
+    def _run_all_reduce(self, call: AllReduce) -> NDArray[Any]:
+        """Start an all-reduce and wait for its result. If the session ends first, raise its error."""
+        servers = self._servers
+        connection = servers.primary_connection
+        connection.call_soon(lambda: connection.start_all_reduce(call))
+        started_s = time.perf_counter()
+        try:
+            while not wait({call.future}, ALL_REDUCE_POLL_S).done:
+                if self._interrupted:
+                    raise InterruptedRunError("interrupted while waiting for an all-reduce")
+                servers.primary.mailbox.raise_if_failed()
+                if self.closed:
+                    raise SessionFailedError("the session was closed during an all-reduce")
+                if connection.ended:
+                    raise ServerLostError("the run has finished, and no server is left for the all-reduce")
+            return call.future.result()
+        finally:
+            servers.stats.record_wait(time.perf_counter() - started_s)
 
     # --- Evaluating and saving ------------------------------------------------------------------------------
 
@@ -348,11 +597,26 @@ class Session:
             ...     torch.save(model.state_dict(), "model.pt")
         """
         if self.finished:
-            self._restore_final_model()
+            self._restore_final_model(keep_parameters=self._step_counter.keeps_edits)
         with contextlib.ExitStack() as stack:
-            self._call("global_model", lambda participant: stack.enter_context(participant.global_model()))
+            self._call("global_model", lambda: stack.enter_context(self._swap_in_global_model()))
             yield
-            self._call("the end of global_model", lambda _: stack.close())
+            self._call("the end of global_model", stack.close)
+
+    @contextlib.contextmanager
+    def _swap_in_global_model(self) -> Iterator[None]:
+        if self._servers.finished:
+            yield
+            return
+        self._require_local_model()
+        parameters, buffers = self._servers.copy_global_model()
+        self._holds_global_model = True
+        try:
+            with self._flat_model.swap_values(parameters, buffers):
+                del parameters, buffers
+                yield
+        finally:
+            self._holds_global_model = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state with which `loscar.join(state_dict=...)` resumes this worker after a restart.
@@ -373,8 +637,20 @@ class Session:
             >>> torch.save({"loscar": session.state_dict(), "optimizer": optimizer.state_dict()}, "worker.pt")
         """
         state: dict[str, Any] = {}
-        self._call("state_dict", lambda participant: state.update(participant.state_dict()))
+
+        def save() -> None:  # It returns nothing, because its result would be broadcast to the other ranks.
+            self._require_local_model()
+            state.update(self._servers.state_dict(), all_reduces=self._num_unlabeled_all_reduces)
+
+        self._call("state_dict", save)
         return state
+
+    def _load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        try:
+            self._servers.load_state_dict(state_dict)
+            self._num_unlabeled_all_reduces = state_dict["all_reduces"]
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            raise ConfigError(f"state_dict must be a result of Session.state_dict in this version: {error!r}") from None
 
     def copy_local_values(self) -> Floats:
         """Return a copy of the local model's trainable parameters, followed by its averaged buffers.
@@ -386,7 +662,7 @@ class Session:
             >>> session.copy_local_values().shape
             (10,)
         """
-        return read_model_values(self._flat_model)
+        return self._flat_model.read_values()
 
     # --- Controlling the run and leaving it -----------------------------------------------------------------
 
@@ -394,7 +670,7 @@ class Session:
         """Set the server address to use from the next reconnection on. The current connection stays open.
 
         Args:
-            servers: Addresses or join URLs in the format that `loscar.join` accepts, for the same number of shards.
+            servers: The address or join URL of each of the run's servers, in the format that `loscar.join` accepts.
 
         Raises:
             ConfigError: If an address is malformed.
@@ -402,8 +678,8 @@ class Session:
         Example:
             >>> session.set_address("replacement.example.com:50051")
         """
-        if self._participant is not None:
-            self._participant.client.set_address(servers)
+        if self.internals.servers is not None:
+            self.internals.servers.set_addresses(parse_servers(servers))
 
     def interrupt(self) -> None:
         """Make blocking calls such as `step` and `finish` stop waiting, so that the training loop can exit.
@@ -414,8 +690,7 @@ class Session:
             >>> import threading
             >>> timer = threading.Timer(3600, session.interrupt)  # Call timer.start() to limit the waiting.
         """
-        if self._participant is not None:
-            self._participant.interrupt()
+        self._interrupted = True
 
     def stop_run(self, reason: str = "a worker asked for it") -> None:
         """Ask the server to hold the final round and end the run for all workers. Returns immediately.
@@ -431,8 +706,13 @@ class Session:
             >>> session.finish()
             True
         """
-        if self._participant is not None:
-            self._participant.stop_run(reason)
+        if self.internals.servers is None:
+            return
+        communicator = self.internals.servers.primary.communicator
+        welcome = communicator.status.welcome
+        if welcome is not None and welcome.stop_denied:
+            raise StopDeniedError(f"the join URL of worker {self.name} may not stop the run")
+        communicator.stop_run(reason)
 
     def drain(self, timeout_s: float) -> bool:
         """Stop training, and take part in rounds until all of this worker's training has reached the server.
@@ -455,7 +735,24 @@ class Session:
             True
             >>> session.close()
         """
-        return self._call("drain", lambda participant: participant.drain(timeout_s))
+
+        def drain() -> bool:
+            self._require_local_model()
+            self._interrupted = False  # An interrupt that ended the training loop must not end the drain as well.
+            self._deadline_s = time.perf_counter() + timeout_s
+            self._servers.start_drain(leave_when_drained=True)
+            return self._wait_until_drained()
+
+        return self._call("drain", drain)
+
+    def _wait_until_drained(self) -> bool:
+        """Take part in rounds until all local training has been sent. Return False after a timeout or an interrupt."""
+        while True:
+            _, versions = self._advance()
+            drained = self._servers.drained
+            if drained or self._should_stop_waiting:
+                return drained
+            self._wait(versions)
 
     def finish(self, timeout_s: float | None = None) -> bool:
         """Stop training, and take part in rounds until the run ends. The model then holds the final global model.
@@ -476,7 +773,28 @@ class Session:
             >>> session.finish(timeout_s=60)
             True
         """
-        return self.finished or self._call("finish", lambda participant: participant.finish(timeout_s))
+        return self.finished or self._call("finish", lambda: self._finish(timeout_s))
+
+    def _finish(self, timeout_s: float | None) -> bool:
+        self._require_local_model()
+        if not self._is_open:
+            raise SessionFailedError("finish() after the session was closed, or in a forked process")
+        servers = self._servers
+        self._deadline_s = math.inf if timeout_s is None else time.perf_counter() + timeout_s
+        servers.start_drain(leave_when_drained=False)
+        config = servers.primary.communicator.status.config
+        if config is not None and config.final_round is FinalRound.NONE:
+            self._wait_until_drained()  # No final round will collect the remaining progress.
+        servers.stats.draining = True
+        servers.primary_connection.data_cursors.release_untrained_samples()
+        if not servers.stop_requested:  # Otherwise the run ends anyway, and the heartbeat would overtake the reason.
+            servers.primary_connection.request_heartbeat()
+        self._synchronize()
+        return servers.finished
+
+    def _finish_unless_leaving(self) -> None:
+        if self._is_open and not self._interrupted and not self._servers.primary.drain_started:
+            self._finish(timeout_s=None)
 
     def close(self, reason: LeaveReason | None = None, detail: str = "") -> None:
         """Leave the run immediately. Calling it again has no effect.
@@ -494,12 +812,18 @@ class Session:
             True
         """
         atexit.unregister(self._disconnect)
-        post_step_hook.remove_listener(self._after_step)
+        post_step_hook.remove_listener(self._step_counter.on_optimizer_step)
         self._flat_model.constraints.close()
-        if self._participant is not None:
-            self._participant.close(reason, detail)
-        if self._ranks is not None:
-            self._ranks.close()
+        if not self._is_open:
+            return
+        self._disconnect(reason, detail)
+        servers = self.internals.servers
+        if servers is not None and servers.finished:
+            self.internals.on_final_model()
+            servers.free_final_model()  # First, because unflattening temporarily needs more memory.
+        # A later `state_dict`, which only a single rank allows, needs the flat model to merge the remaining updates.
+        if self._ranks is not None or servers is None or servers.is_fully_merged:
+            self._flat_model.unflatten()
 
     def _close_after(self, error: BaseException | None) -> None:
         """Close the session, and report `error` to the server as the reason unless it is None or Ctrl+C."""
@@ -508,36 +832,36 @@ class Session:
         else:
             self.close(LeaveReason.FAILED, f"{type(error).__name__}: {error}"[:MAX_ERROR_DETAIL_LENGTH])
 
-    def _hand_over(self) -> Participant:
-        """Give up and return this session's server connection, for a multi-rank session that will then close it."""
-        assert self._participant is not None
-        atexit.unregister(self._disconnect)
-        return self._participant
-
-    def _disconnect(self) -> None:
-        if self._participant is not None:
-            self._participant.disconnect()
-
-    @property
-    def _is_abandoned(self) -> bool:
-        """Whether the calling thread trained this session and left it open, as an interrupted notebook cell does."""
-        return not self._is_in_block and self._training_thread == threading.get_ident()
+    def _disconnect(self, reason: LeaveReason | None = None, detail: str = "") -> None:
+        """Leave the run without touching the model. Does nothing if already closed, or in a forked child."""
+        if not self._is_open:
+            return
+        self.closed = True
+        servers = self.internals.servers
+        if servers is None:
+            return
+        if reason is None:
+            reason = LeaveReason.FINISHED if servers.finished else LeaveReason.LEFT
+            if servers.stats.started and not servers.finished:
+                name = servers.status.name
+                log.warning("%s has left before the run's end: it keeps its local model, not the global one", name)
+        servers.disconnect(reason, detail)
 
     def __enter__(self) -> Self:
-        self._is_in_block = True
+        self.internals.is_in_block = True
         return self
 
     def __exit__(self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None) -> None:
-        self._is_in_block = False
+        self.internals.is_in_block = False
         try:
             if error is not None:
                 return
             if self.finished:
-                self._restore_final_model()
-            elif self._ranks is not None and self._ranks.is_usable:
-                self._ranks.call("the end of the block", Participant.finish_unless_leaving)
-            elif self._participant is not None:
-                self._participant.finish_unless_leaving()
+                self._restore_final_model(keep_parameters=self._step_counter.keeps_edits)
+            elif self._can_call:
+                self._call("the end of the block", self._finish_unless_leaving)
+            elif self.internals.servers is not None:  # Rank 0 finishes without the other ranks.
+                self._finish_unless_leaving()
         except BaseException as exit_error:
             error = exit_error
             raise
@@ -545,305 +869,4 @@ class Session:
             self._close_after(error)
 
     def __reduce__(self) -> tuple[type[PickledSessionStub], tuple[Any, ...]]:
-        return PickledSessionStub, tuple(getattr(self, field.name) for field in fields(PickledSessionStub))
-
-    # --- Properties -----------------------------------------------------------------------------------------
-
-    @property
-    def finished(self) -> bool:
-        """Whether the run has ended and the model holds its final values. The training loop should then stop.
-
-        Example:
-            >>> session.finished
-            False
-        """
-        return self._properties.finished
-
-    @property
-    def closed(self) -> bool:
-        """Whether this worker has left the run.
-
-        Example:
-            >>> session.closed
-            False
-        """
-        return self._backend.closed
-
-    @property
-    def started(self) -> bool:
-        """Whether the run has started for this worker. It is always True after `join` has returned.
-
-        Example:
-            >>> session.started
-            True
-        """
-        return self._properties.started
-
-    @property
-    def draining(self) -> bool:
-        """Whether the worker has called `finish` and waits for the end of the run.
-
-        Example:
-            >>> session.draining
-            False
-        """
-        return self._properties.draining
-
-    @property
-    def in_final_round(self) -> bool:
-        """Whether the worker has sent its model for the run's final averaging round and waits for the result.
-
-        Example:
-            >>> session.in_final_round
-            False
-        """
-        return self._properties.in_final_round
-
-    @property
-    def joined_at_start(self) -> bool:
-        """Whether this worker joined before the first round was committed.
-
-        Example:
-            >>> needs_warmup = not session.joined_at_start
-        """
-        return self._properties.joined_at_start
-
-    @property
-    def name(self) -> str:
-        """Name of this worker, which is unique in the run.
-
-        Example:
-            >>> session.name
-            'w0'
-        """
-        return self._properties.name
-
-    @property
-    def slot(self) -> int:
-        """Index that the server assigned to this worker, from 0. It is unique among the current workers.
-
-        Example:
-            >>> generator = torch.Generator().manual_seed(session.slot)
-        """
-        return self._properties.slot
-
-    @property
-    def run_name(self) -> str:
-        """The server's `--run-name`, or `run_id` if the run has no name.
-
-        Example:
-            >>> session.run_name
-            'demo'
-        """
-        return self._properties.run_name
-
-    @property
-    def run_id(self) -> str:
-        """Identifier of the run, as 32 hexadecimal digits.
-
-        Example:
-            >>> len(session.run_id)
-            32
-        """
-        return self._properties.run_id
-
-    @property
-    def end_marker(self) -> str:
-        """Hexadecimal ID that marks this run as completed. It changes if the run gets a higher limit or is rolled back.
-
-        Example:
-            >>> session.end_marker.startswith(session.run_id)
-            True
-        """
-        return self._properties.end_marker
-
-    @property
-    def method(self) -> Method:
-        """The training method that the server has chosen for the run.
-
-        Example:
-            >>> isinstance(session.method.name, str)
-            True
-        """
-        return self._properties.method
-
-    @property
-    def layout(self) -> Layout:
-        """Names, shapes and dtypes of the tensors that the run averages.
-
-        Example:
-            >>> session.layout.num_parameters
-            10
-        """
-        return self._flat_model.layout
-
-    @property
-    def steps(self) -> int:
-        """Number of optimizer steps that this worker has taken, including those before it was resumed.
-
-        Example:
-            >>> session.step(train_step())
-            >>> session.steps
-            1
-        """
-        return self._properties.steps
-
-    @property
-    def round(self) -> int:
-        """Number of the last round that was merged into the model, or 0 before the first merge.
-
-        Example:
-            >>> print(f"round {session.round}")
-            round ...
-        """
-        return self._properties.round
-
-    @property
-    def position(self) -> Position:
-        """Server term and round number of the last global update received. It may not be merged into the model yet.
-
-        Example:
-            >>> session.position.round >= session.round
-            True
-        """
-        return self._properties.position
-
-    @property
-    def loss(self) -> float | None:
-        """Mean of the losses that were reported between two recent heartbeats, or None before the first of them.
-
-        Example:
-            >>> session.loss is None
-            True
-        """
-        return self._properties.loss
-
-    @property
-    def progress(self) -> float | None:
-        """Completed fraction of the run, from 0 to 1, or None if the run has no set end.
-
-        It follows whichever of `--rounds`, `--duration` and `--max-steps` is closest to its limit, and not this
-        worker's own steps. It is therefore about equal on all workers, including slow workers and those that join late.
-        It decreases only if the run gets a higher limit or is rolled back.
-
-        Example:
-            >>> 0 <= session.progress <= 1
-            True
-        """
-        return self._properties.progress
-
-    @property
-    def elapsed_s(self) -> float:
-        """Seconds since the start of the run, including the time before this worker joined.
-
-        Example:
-            >>> print(f"run time: {session.elapsed_s:.0f} s")
-            run time: ... s
-        """
-        return self._properties.elapsed_s
-
-    @property
-    def idle_s(self) -> float:
-        """Seconds for which the training thread has waited for the server.
-
-        Example:
-            >>> session.idle_s <= session.elapsed_s
-            True
-        """
-        return self._properties.idle_s
-
-    @property
-    def idle_fraction(self) -> float:
-        """Fraction of the time since `join` that the training thread has spent waiting for the server.
-
-        Example:
-            >>> 0 <= session.idle_fraction <= 1
-            True
-        """
-        return self._properties.idle_fraction
-
-    @property
-    def overhead_s(self) -> float:
-        """Seconds that the training thread has spent on synchronization, excluding waits.
-
-        Example:
-            >>> session.step(train_step())
-            >>> overhead_per_step_s = session.overhead_s / session.steps
-        """
-        return self._properties.overhead_s
-
-    @property
-    def bytes_up(self) -> int:
-        """Payload bytes of all model updates that this worker has sent.
-
-        Example:
-            >>> print(f"sent {session.bytes_up / 1e6:.1f} MB")
-            sent 0.0 MB
-        """
-        return self._properties.bytes_up
-
-    @property
-    def bytes_down(self) -> int:
-        """Payload bytes of all averaged updates that this worker has received.
-
-        Example:
-            >>> print(f"received {session.bytes_down / 1e6:.1f} MB")
-            received 0.0 MB
-        """
-        return self._properties.bytes_down
-
-    @property
-    def contributions(self) -> dict[str, int]:
-        """Number of model updates that this worker has sent, in total and by what the server did with them.
-
-        Each "sent" update is "included" in a round's average, "deferred" to a later round, or still "outstanding".
-
-        Example:
-            >>> list(session.contributions)
-            ['sent', 'included', 'deferred', 'outstanding']
-        """
-        return self._properties.contributions
-
-    @property
-    def connected(self) -> bool:
-        """Whether the worker is currently connected to all of its servers. Training continues while it reconnects.
-
-        Example:
-            >>> session.connected
-            True
-        """
-        return self._properties.connected
-
-    @property
-    def reconnects(self) -> int:
-        """Number of times that the worker has reconnected to a server.
-
-        Example:
-            >>> session.reconnects
-            0
-        """
-        return self._properties.reconnects
-
-    @property
-    def rtt_s(self) -> float | None:
-        """Round-trip time of the last heartbeat in seconds, to the slowest server, or None before the first reply.
-
-        Example:
-            >>> is_distant = session.rtt_s is not None and session.rtt_s > 0.1
-        """
-        return self._properties.rtt_s
-
-    @property
-    def _run_splits_work(self) -> bool:
-        """Whether the server assigns micro-batches. With several ranks, all of them must read this property."""
-        return self._call("join", lambda participant: participant.run_splits_work)
-
-    @property
-    def _incarnation(self) -> bytes:
-        """Identifier of this worker process, 16 bytes."""
-        return self._properties.status.incarnation
-
-    @property
-    def _engine(self) -> Any:
-        """The protocol state machine for the server of shard 0, for tests. It belongs to the I/O thread."""
-        return self._properties.primary_runner.connection.engine
+        return PickledSessionStub, (self.name, self.steps, self.round, self.progress, self.finished)

@@ -104,7 +104,7 @@ def run(args: Namespace) -> int:
         log_format.set_context(run=args.run_name, run_id=run_id.hex())
 
     def on_join(session: Session) -> None:
-        log_format.set_context(worker=session.name, run=session.run_name, run_id=session.run_id)
+        log_format.set_context(worker=session.name, run=session.status.run_name, run_id=session.status.run_id)
 
     with open_metrics_endpoint(options.reject_empty("--metrics", args.metrics)) as endpoint:
         metrics = None

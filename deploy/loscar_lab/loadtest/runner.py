@@ -90,7 +90,7 @@ class SyntheticWorker:
         layout = Layout((TensorSpec("w", (options.num_parameters,), "float32"),), ())
         name = f"load-{os.getpid()}-{index}"
         self._engine = WorkerStateMachine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS)
-        self._engine.set_anchor(Anchor(test.zeros, NO_BUFFERS, digest=test.digest))
+        self._engine.anchor = Anchor(test.zeros, NO_BUFFERS, digest=test.digest)
         self._open_round = (0, 0.0)
         self._connection: Connection | None = None
         self._pending_contribution: asyncio.Handle | None = None
@@ -142,7 +142,7 @@ class SyntheticWorker:
             self._test.contributions += 1
             # The engine omits values that are all zero, so build full-size messages as a real model would send.
             dtype = opened.plan.wire_dtype
-            chunks = message_sizes(opened.size, self._engine.message_bytes)
+            chunks = message_sizes(opened.size, self._engine.builder.message_bytes)
             self._connection.send(
                 replace(messages[0], bucket=bucket, offset=offset, values=encode_view(self._test.zeros[:length], dtype))
                 for bucket, offset, length in chunks

@@ -39,7 +39,7 @@ class SimulatedAllReduce:
     def start(self, worker: SimulatedWorker, vector: Tensor) -> None:
         """Send the worker's float32 vector to the server. The worker does not train until `on_done` is called."""
         now = self._events.now
-        label = f"mixvr {worker.session.round}"
+        label = f"mixvr {worker.session.primary.round}"
         arrival_s = worker.uplink.send(now, vector.nbytes + FRAME_BYTES)
         self._events.call_at(arrival_s, partial(self._on_arrival, worker, label, vector, now))
 
@@ -63,7 +63,7 @@ class SimulatedAllReduce:
         self._waiting = still_waiting
 
     def _on_arrival(self, worker: SimulatedWorker, label: str, vector: Tensor, started_s: float) -> None:
-        incarnation = worker.session.engine.incarnation
+        incarnation = worker.session.engine.membership.incarnation
         member = next((m for m in self._server.members.workers() if m.incarnation == incarnation), None)
         if member is None:
             self._finish(worker, None, started_s)
@@ -78,5 +78,5 @@ class SimulatedAllReduce:
     def _finish(self, worker: SimulatedWorker, mean: Tensor | None, started_s: float) -> None:
         if worker.trainer.mixvr is not None and mean is not None:
             worker.trainer.mixvr.load_average(mean)
-        worker.session.record_wait(self._events.now - started_s)
+        worker.session.stats.record_wait(self._events.now - started_s)
         self._on_done(worker)

@@ -234,7 +234,7 @@ class Simulation:
     def _end_step(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
-        worker.session.report_loss(worker.trainer.step())
+        worker.session.stats.losses.add(worker.trainer.step())
         worker.session.record_step()
         self._on_step_boundary(worker)
 
@@ -242,13 +242,13 @@ class Simulation:
         """Merge the averages that have arrived and send parameters if a round is due. Then start a step, or block."""
         session = worker.session
         if worker.waiting_since_s is not None:
-            session.record_wait(self._events.now - worker.waiting_since_s)
+            session.stats.record_wait(self._events.now - worker.waiting_since_s)
         worker.waiting_since_s = None
         if session.finished:
             return
         if session.advance_until_trainable():
             mixvr = worker.trainer.mixvr
-            vector = None if mixvr is None else mixvr.prepare_sync(session)
+            vector = None if mixvr is None else mixvr.prepare_sync(session.status)
             if vector is None:
                 self._start_step(worker)
             else:
@@ -269,7 +269,7 @@ class Simulation:
         for worker in self._workers:
             if worker.alive and worker.session.has_joined and rng.random() < churn.fraction:
                 worker.alive = False
-                worker.died_s = worker.session.elapsed_s
+                worker.died_s = worker.session.stats.elapsed_s
                 self._result.deaths += 1
                 self._network.disconnect(worker)
                 self._events.call_later(churn.downtime_s, partial(self._replace_worker, worker))
@@ -295,7 +295,7 @@ class Simulation:
         if kind.ends_training or kind.is_async:
             return
         if self._plan.keep_models:
-            self._result.local_models[index] = self._workers[index].session.copy_local_values()
+            self._result.local_models[index] = self._workers[index].session.flat_model.read_values()
         if self._plan.eval_every and record.round % self._plan.eval_every == 0:
             self._collect_model(index, record.round)
 
@@ -312,14 +312,14 @@ class Simulation:
 
     def _collect_model(self, index: int, round_: int) -> None:
         """Collect a worker's model for an evaluation, and stop the run if the mean reaches the target loss."""
-        vector = self._workers[index].session.copy_local_values()
+        vector = self._workers[index].session.flat_model.read_values()
         stragglers = {m.slot for m in self._server.members.workers() if m.straggler_aggregator is not None}
         num_expected = sum(w.alive and w.session.has_joined and w.index not in stragglers for w in self._workers)
         metrics = self._evaluator.add(round_, index, vector, num_expected)
         if metrics is None:
             return
         elapsed_s = self._server.elapsed_s(self._events.now)
-        steps = [worker.session.steps for worker in self._workers]
+        steps = [worker.session.stats.steps for worker in self._workers]
         evaluation = SimulatedEvaluation(round_, elapsed_s, steps, metrics.loss, metrics.accuracy)
         self._result.evaluations.append(evaluation)
         if self._recorder is not None:
@@ -336,16 +336,16 @@ class Simulation:
         result.rounds = replica.position.round if replica else 0
         sessions = [worker.session for worker in self._workers]
         result.per_worker = WorkerResults(
-            steps=[session.steps for session in sessions],
-            idle_fraction=[session.idle_fraction for session in sessions],
+            steps=[session.stats.steps for session in sessions],
+            idle_fraction=[session.stats.idle_fraction for session in sessions],
             finished=[session.finished for session in sessions],
-            run_seconds=[w.session.elapsed_s if w.alive else w.died_s for w in self._workers],
-            bytes_up=[session.engine.bytes_up for session in sessions],
+            run_seconds=[w.session.stats.elapsed_s if w.alive else w.died_s for w in self._workers],
+            bytes_up=[session.engine.builder.bytes_up for session in sessions],
             bytes_down=[session.engine.bytes_down for session in sessions],
             wire_up=[worker.uplink.bytes_sent for worker in self._workers],
             wire_down=[worker.downlink.bytes_sent for worker in self._workers],
-            vectors=[session.copy_local_values() for session in sessions],
-            contributions=[session.contributions for session in sessions],
+            vectors=[session.flat_model.read_values() for session in sessions],
+            contributions=[session.status.contributions for session in sessions],
         )
         if replica is not None and self._server.aggregator is not None:
             assert self._server.layout is not None

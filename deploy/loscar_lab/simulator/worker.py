@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.model_sync import SyncScheduleOverrides
+from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.round_reporter import SessionHooks
-from loscar._sync.shards import ShardedSync
+from loscar._sync.server_group import ServerGroup
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
@@ -17,7 +17,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
 
 
-class SimulatedSync(ShardedSync):
+class SimulatedSync(ServerGroup):
     """Synchronizes one simulated worker with one server. The simulator plays both of the worker's threads.
 
     Args:
@@ -55,8 +55,10 @@ class SimulatedSync(ShardedSync):
             engine, flat_model, send_all, call_soon, call_later, clock=clock, observer=hooks.observer
         )
         self.mailbox = self.communicator.mailbox
-        super().__init__(flat_model, [(flat_model, self.communicator)], overrides, TrainingStats(clock), hooks)
+        stats = TrainingStats(clock)
+        super().__init__(flat_model, [ModelSync(flat_model, self.communicator, stats, hooks)], stats)
         self.has_joined = False
+        self._overrides = overrides
         self._send = send
 
     def receive(self, message: ServerMessage) -> Sequence[WorkerEffect]:
@@ -80,8 +82,8 @@ class SimulatedSync(ShardedSync):
     def try_join(self) -> bool:
         """Start training if the initial model has arrived and the run has started. Return whether it is training."""
         run_started = self.mailbox.pending_round is not None or self.mailbox.run_end is not None
-        if not self.has_joined and self.engine.initialized and run_started:
-            self.start_training()
+        if not self.has_joined and self.engine.run.initialized and run_started:
+            self.start_training(self._overrides)
             self.has_joined = True
         return self.has_joined
 

@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from session_engine import engine_of
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
@@ -109,7 +110,7 @@ class AuditLog:
 
     def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
         if self._file < 0:  # A resumed worker learns its name only when it joins.
-            self._file_name = f"{engine.name}.{engine.incarnation.hex()}.{os.getpid()}.sent"
+            self._file_name = f"{engine.membership.name}.{engine.membership.incarnation.hex()}.{os.getpid()}.sent"
             self._file = os.open(self._directory / self._file_name, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         write_sent(self._file, record, engine.anchor.digest)
         self._num_recorded += 1
@@ -143,7 +144,7 @@ class AuditLog:
 
     def close(self, session: Session) -> None:
         """Write the worker's final JSON and NPZ files."""
-        anchor, sent = session._engine.anchor, session._engine.contribution_log.sent
+        anchor, sent = engine_of(session).anchor, engine_of(session).contribution_log.sent
         live = self.live()
         anchor_vector = anchor.vector if anchor.vector.size else live.astype(np.float32)  # Equal after the final round.
         np.savez(self._directory / f"{self._name}.npz", live=live, anchor=anchor_vector, learned=self.learned)
@@ -154,8 +155,8 @@ class AuditLog:
             "position": [anchor.position.term, anchor.position.round],
             "digest": anchor.digest,
             "steps": session.steps,
-            "contributions": session.contributions,
-            "reconnects": session.reconnects,
-            "idle_seconds": session.idle_s,
+            "contributions": session.status.contributions,
+            "reconnects": session.status.reconnects,
+            "idle_seconds": session.status.idle_s,
         }
         write_json(self._directory / f"{self._name}.json", values)

@@ -162,7 +162,7 @@ class Conversation(Cluster):
             case "included", bytes():
                 return f"[{' '.join(map(str, decode_bitmap(value)))}]"
             case _, bytes() | memoryview():
-                owners = [worker.name for worker in self.workers if worker.engine.incarnation == value]
+                owners = [worker.name for worker in self.workers if worker.engine.membership.incarnation == value]
                 return owners[0] if owners else f"{len(value)} bytes"
             case _, TermHistory(spans):
                 return self._format_value(spans)

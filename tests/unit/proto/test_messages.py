@@ -367,8 +367,8 @@ class MeteredRun:
                 anchor.position, anchor.members = Position(LATE, LATE), workers
                 anchor.term_history = TermHistory(((LATE, 1),))
                 anchor.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): InclusionEntry(LATE, 1)})
-                engine._run.resume(engine.run_id, config)
-                engine._progress.on_round_opened(LATE, elapsed_s=1e7, sync_interval_s=0.0)
+                engine.run.resume(engine.run.run_id, config)
+                engine.progress.on_round_opened(LATE, elapsed_s=1e7, sync_interval_s=0.0)
             self.engines.append(engine)
         for slot, engine in enumerate(self.engines):
             self._send(slot, engine.make_hello())
@@ -515,7 +515,7 @@ def test_top_k_round_costs_little_more_than_values_and_indices(
         assert values + indices < sent <= limit
     assert values + indices < sum(run.down.values()) <= limit
     assert {engine.anchor.position.round for engine in run.engines} == {1}
-    counted = {(engine.bytes_up, engine.bytes_down) for engine in run.engines}
+    counted = {(engine.builder.bytes_up, engine.bytes_down) for engine in run.engines}
     assert len(counted) == 1
     for num_bytes in counted.pop():
         assert values + indices <= num_bytes <= limit

@@ -332,5 +332,5 @@ def test_failed_attempts_leave_no_call_that_would_keep_reconnecting(
         first.popen.kill()
         wait_until(lambda: len(calls) > 3, "some attempts have failed")
         processes.server(*flags, listen=first.address)
-        wait_until(lambda: session.reconnects == 1, "the worker has reconnected")
+        wait_until(lambda: session.status.reconnects == 1, "the worker has reconnected")
         assert [call() for call in calls[:-1]] == [None] * (len(calls) - 1)

@@ -29,6 +29,7 @@ from cluster import RUN_ID, Cluster
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from safetensors.numpy import save
 from scripted_server import ScriptedServer
+from session_engine import engine_of
 from slow_link import SLOW_S, SlowLink
 from small_sizes import SMALL
 
@@ -795,7 +796,7 @@ def test_killed_server_resumes_from_newest_intact_checkpoint(processes: Processe
     assert again.run_id == first.run_id
     other = InProcessWorker(again, "another")
     assert other.vector().tobytes() == expected.replica.vector.tobytes()
-    assert other.session.elapsed_s >= expected.elapsed_s
+    assert other.session.status.elapsed_s >= expected.elapsed_s
     other.train_until(lambda: status_of(again.address).round > expected.replica.position.round + 2, "rounds advance")
     status = status_of(again.address)
     assert status.term > expected.term
@@ -838,11 +839,11 @@ def test_run_resumes_without_any_checkpoint(processes: Processes, tmp_path: Path
     flags = [*FLAGS, "--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "1h", "--resume"]
     first = processes.server(*flags)
     worker = InProcessWorker(first, "w")
-    worker.train_until(lambda: worker.session._engine.anchor.position.round > 2, "rounds advance")
+    worker.train_until(lambda: engine_of(worker.session).anchor.position.round > 2, "rounds advance")
     first.signal(signal.SIGKILL)
     first.wait()
     second = processes.server(*flags, listen=first.address)
-    worker_round = worker.session._engine.anchor.position.round
+    worker_round = engine_of(worker.session).anchor.position.round
     worker.train_until(
         lambda: status_of(second.address).round > worker_round, "the run resumes from the worker's round"
     )
@@ -876,8 +877,10 @@ def test_run_finishes_only_after_final_checkpoint_is_written(tmp_path: Path, mon
         )
         assert await asyncio.to_thread(writing.wait, DEADLINE_S)
         for _ in range(3):
-            before = worker.session.rtt_s
-            await asyncio.to_thread(wait_until, lambda b=before: worker.session.rtt_s != b, "a heartbeat reply arrives")
+            before = worker.session.status.rtt_s
+            await asyncio.to_thread(
+                wait_until, lambda b=before: worker.session.status.rtt_s != b, "a heartbeat reply arrives"
+            )
         client = AdminClient(address, ClientSecurity())
         assert not training.done()
         assert (await client.status()).phase == "running"
@@ -914,7 +917,7 @@ def test_run_is_recovered_from_workers_if_no_checkpoint_is_intact(processes: Pro
     assert "another server uses this directory" in second.err
     first.signal(signal.SIGKILL)
     first.wait()
-    worker_round = worker.session._engine.anchor.position.round
+    worker_round = engine_of(worker.session).anchor.position.round
     without_resume = processes.server(*FLAGS, *saving, wait=False)
     assert without_resume.wait() == 3
     assert "continue it with --resume, or choose another directory" in without_resume.err
@@ -930,10 +933,10 @@ def test_run_is_recovered_from_workers_if_no_checkpoint_is_intact(processes: Pro
     assert "none of the 3 checkpoints" in nameless.err
     assert "give --run-name to recover the run from its workers" in nameless.err
     again = processes.server(*FLAGS, *saving, "--resume", "--run-name", "mine", listen=listen)
-    worker.train_until(lambda: worker.session.reconnects == 1, "the worker has reconnected")
+    worker.train_until(lambda: worker.session.status.reconnects == 1, "the worker has reconnected")
     worker.train_until(lambda: status_of(again.address).round > worker_round, "the run resumes from the worker's round")
     assert "recovering 1:" in again.err or "recovering 2:" in again.err
-    assert worker.session.contributions["deferred"] == 0
+    assert worker.session.status.contributions["deferred"] == 0
     worker.session.close()
 
 

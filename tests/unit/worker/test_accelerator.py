@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from loscar._sync import model_sync, thread_mailbox
-from loscar._sync.status import WorkerStatus
+from loscar._sync.status import EngineStatus
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch import buffers, flat_model, indexing
 from loscar._torch.flat_model import FlatModel
@@ -82,7 +82,7 @@ def make_worker(view: FlatModel) -> SimulatedSync:
         np.zeros(view.layout.buffer_size, np.float32),
     )
     engine = WorkerStateMachine("w", b"w" * 16, view.layout, values, buffer_values)
-    engine._run.config = RunConfig()
+    engine.run.config = RunConfig()
     return SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
 
 
@@ -101,7 +101,7 @@ def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
         [AggregateUpdate(plan, None, zeros, zeros + 1, None, buffer_values, contributed=False, fully_included=False)]
     )
     worker.primary.merge_pending()
-    assert worker.round == 1
+    assert worker.primary.round == 1
     view.gather(view.select(None))
     view.copy_buffers()
     view.load_parameters(zeros)
@@ -157,8 +157,8 @@ class OnHostRead(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def make_stats() -> tuple[TrainingStats, WorkerStatus]:
-    return TrainingStats(lambda: 0.0), make_worker(FlatModel(nn.Linear(2, 2))).status
+def make_stats() -> tuple[TrainingStats, EngineStatus]:
+    return TrainingStats(lambda: 0.0), make_worker(FlatModel(nn.Linear(2, 2))).communicator.status
 
 
 def test_report_returns_while_training_keeps_adding_losses() -> None:

@@ -91,11 +91,11 @@ def test_buffers_that_the_run_did_not_change_keep_their_local_values() -> None:
     module.codes = torch.full((3, 4), 7.0)  # Some modules assign a new tensor.
     changed = global_buffers.copy()
     changed[:4] = 9  # norm.running_mean
-    view.load_buffers(changed, only_changed=True)
+    view.buffers.load(changed, only_changed=True)
     assert module.codes.mean() == 7
     assert module.norm.running_mean.tolist() == [9] * 4
-    view.load_buffers(global_buffers, global_values=changed)  # A worker resumes with its local values.
-    view.load_buffers(changed, only_changed=True)
+    view.buffers.load(global_buffers, global_values=changed)  # A worker resumes with its local values.
+    view.buffers.load(changed, only_changed=True)
     assert module.norm.running_mean.tolist() == [0] * 4
     module.mask = torch.zeros(5, 5)  # A cache can grow like this.
     assert np.isinf(view.read_buffers()).sum() == 3, "the global values replace the resized buffer"

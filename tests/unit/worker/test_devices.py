@@ -142,7 +142,7 @@ def test_select_finds_the_coordinates_of_the_plan(kind: SelectionKind, device: s
     dimension = view.layout.num_parameters
     for flat_model, start, size in (
         (view, 0, dimension),
-        (view.shard_view(Shard(1, 2)), dimension // 2, dimension // 2),
+        (view.range_view(dimension // 2, Shard(1, 2).slice_layout(view.layout)), dimension // 2, dimension // 2),
     ):
         plan = RoundPlan(3, RoundKind.TRAIN, kind, size if kind is SelectionKind.ALL else size // 9, WireDtype.FLOAT32)
         selected = flat_model.select(plan.indexer(5, size))
@@ -179,7 +179,7 @@ def train(address: str, model: nn.Module, slot: int) -> tuple[dict[str, int], np
                     parameter -= 0.1 * parameter.grad
                     parameter.grad = None
             session.step()
-    return session.contributions, plain_vector(model)
+    return session.status.contributions, plain_vector(model)
 
 
 def run_two_workers(processes: Processes, model: nn.Module, other: nn.Module, options: list[str]) -> np.ndarray:

@@ -85,7 +85,7 @@ def test_merge_from_payloads_matches_the_merge_from_arrays(
         for _ in range(4):
             worker.run_round()
         assert worker.engine.anchor.vector.tobytes() == worker.server.aggregator.replica.vector.tobytes()
-        results.append(worker.copy_local_values())
+        results.append(worker.flat_model.read_values())
     np.testing.assert_allclose(*results, atol=1e-6, rtol=0)
 
 
@@ -112,7 +112,7 @@ def test_backlog_of_encoded_merges_is_combined_without_loss(very_large_size: int
     assert sum(update.selection.size for update in worker.mailbox.updates) == before.size
     worker.primary.merge_pending()
     assert np.abs(worker.engine.anchor.vector - before).mean() > 0.5
-    np.testing.assert_allclose(worker.copy_local_values(), worker.engine.anchor.vector, atol=1e-5)
+    np.testing.assert_allclose(worker.flat_model.read_values(), worker.engine.anchor.vector, atol=1e-5)
 
 
 def test_wrong_digest_leaves_the_anchor_unchanged() -> None:

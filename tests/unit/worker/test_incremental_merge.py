@@ -91,7 +91,7 @@ def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) ->
     assert partial_merges > 5
     for worker in (at_once, sliced):
         worker.primary.merge_pending()
-    assert sliced.copy_local_values().tobytes() == at_once.copy_local_values().tobytes()
+    assert sliced.flat_model.read_values().tobytes() == at_once.flat_model.read_values().tobytes()
     assert [record.round for record in sliced.records] == [record.round for record in at_once.records]
 
 
@@ -100,7 +100,7 @@ def test_slices_are_small_and_the_round_counts_after_the_last_one() -> None:
     update.new_anchor[:] = update.anchor + update.sent + 1  # Each coordinate changes by 1.
     worker.communicator.deliver_to_training_thread([update])
     merged = []
-    while worker.round == 0:
+    while worker.primary.round == 0:
         assert not worker.records
         assert worker.advance_until_trainable()
         merged.append(int(worker.current_values().sum()) - sum(merged))

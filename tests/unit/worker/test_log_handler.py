@@ -12,7 +12,7 @@ import sys, loscar, torch
 from tqdm import tqdm
 
 with loscar.join(sys.argv[1], torch.nn.Linear(3, 2)) as session, tqdm(mininterval=0) as bar:
-    while not session.reconnects:
+    while not session.status.reconnects:
         session.step()
         bar.update()
     session.close()

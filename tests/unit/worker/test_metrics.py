@@ -61,7 +61,7 @@ def session(**changes: Any) -> Any:
         "bytes_down": 200,
         "position": Position(2, 7),
     }
-    return SimpleNamespace(**defaults | changes)
+    return SimpleNamespace(status=SimpleNamespace(**defaults | changes))
 
 
 def test_rounds_and_steps_are_recorded_in_histograms() -> None:
@@ -82,7 +82,7 @@ def test_rounds_and_steps_are_recorded_in_histograms() -> None:
 
 def test_session_is_read_at_scrape_time() -> None:
     metrics = WorkerMetrics()
-    metrics.set_session(session())
+    metrics.session = session()
     scraped = scrape(metrics)
     expected = {
         "steps_total": 40,
@@ -114,13 +114,13 @@ def test_series_exist_before_the_worker_has_joined() -> None:
     before = scrape(metrics)
     check_conventions(before)
     assert before.labels("loscar_worker_info")["worker"] == ""
-    metrics.set_session(session(rtt_s=None))
+    metrics.session = session(rtt_s=None)
     metrics.record_round(RECORD)
     after = scrape(metrics)
     check_conventions(after)
     assert {name for name, _ in after.series} == {name for name, _ in before.series}
     assert len(after.series) == len(before.series)
-    metrics.set_session(session())
+    metrics.session = session()
     assert {name for name, _ in scrape(metrics).series - after.series} == {"loscar_worker_rtt_seconds"}
 
 
@@ -128,7 +128,7 @@ def test_output_is_valid_openmetrics() -> None:
     def families() -> Iterator[Any]:
         registry = CollectorRegistry()
         metrics = WorkerMetrics()
-        metrics.set_session(session())
+        metrics.session = session()
         registry.register(metrics)
         return parse_openmetrics(generate_openmetrics(registry).decode())
 

@@ -21,6 +21,7 @@ from loscar._sync import communicator
 from loscar._sync.communicator import make_status
 from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S, SyncScheduleOverrides
 from loscar._sync.round_reporter import SessionHooks
+from loscar._sync.server_group import make_shard_report
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
@@ -87,11 +88,11 @@ class Worker(SimulatedSync):
         super().__init__(view, engine, send, overrides, clock=clock, call_later=call_later, hooks=hooks)
 
     def train(self) -> None:
-        before = self.copy_local_values().astype(np.float64)
+        before = self.flat_model.read_values().astype(np.float64)
         with torch.no_grad():
             for row in self.model:
                 row[self.trained_slice] += STEP_SIZE
-        self.total_change += self.copy_local_values() - before
+        self.total_change += self.flat_model.read_values() - before
         self.record_step()
 
 
@@ -223,7 +224,7 @@ def test_models_of_every_dtype_end_with_the_mean_progress(density: float, local_
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned.min() > 10 * STEP_SIZE
     for worker in bench.workers:
-        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=STEP_SIZE / 2)
+        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, atol=STEP_SIZE / 2)
 
 
 def test_only_shard_0_is_notified_that_a_worker_is_draining() -> None:
@@ -235,7 +236,7 @@ def test_only_shard_0_is_notified_that_a_worker_is_draining() -> None:
         engine = WorkerStateMachine(
             "w", bytes(16), view.layout, view.read_parameters(), view.read_buffers(), shard=shard
         )
-        assert training.make_report(make_status(engine), is_primary=index == 0).done == (index == 0)
+        assert make_shard_report(shard, training, make_status(engine)).done == (index == 0)
 
 
 def test_rounds_do_not_wait_for_a_slow_step() -> None:
@@ -248,12 +249,12 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     for _ in range(3):
         for worker in bench.workers:
             bench.step(worker)
-    rounds, steps = bench.machine.aggregator.replica.position.round, slow.steps
+    rounds, steps = bench.machine.aggregator.replica.position.round, slow.stats.steps
     for _ in range(60):
         for worker in quick:
             bench.step(worker)
     assert bench.machine.aggregator.replica.position.round > rounds + 30
-    assert slow.steps == steps
+    assert slow.stats.steps == steps
     assert slow.engine.contribution_log.sent >= quick[0].engine.contribution_log.sent - 1
     assert len([waiting for waiting in slow.mailbox.updates if waiting.selection.size]) <= 4, "more than a sweep"
     assert slow.communicator._prefetcher is not None
@@ -267,7 +268,7 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     assert max(record.overlap_steps for record in slow.records) <= 2
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     for worker in bench.workers:
-        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("extra_steps", [0, 1, 2])
@@ -363,7 +364,7 @@ def test_workers_learn_with_incremental_copies_and_merges() -> None:
     learned = train(130)
     for worker in bench.workers:
         assert worker.finished
-        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("local_steps", [1, None])
@@ -393,7 +394,7 @@ def test_nothing_is_lost_while_a_gpu_lags_behind_its_host(
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned[:30].min() > 10 * STEP_SIZE
     for worker in bench.workers:
-        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("density", [0.3, None])
@@ -422,7 +423,7 @@ def test_large_model_ends_with_the_mean_progress(
     assert {plan.selection for plan in plans} == {SelectionKind.RANGE}
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     for worker in bench.workers:
-        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, atol=1e-5)
 
 
 def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
@@ -447,7 +448,7 @@ def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned.min() > 10 * STEP_SIZE
     for worker in bench.workers:
-        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, rtol=0.01)
+        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, rtol=0.01)
 
 
 def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
@@ -461,8 +462,8 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     tracemalloc.start()
     try:
         for length, wire_dtype in product((4, 8), WireDtype):
-            tuner.count, tuner.wire_dtype, last = size // length, wire_dtype, worker.round + 2 * length
-            while worker.round < last:
+            tuner.count, tuner.wire_dtype, last = size // length, wire_dtype, worker.primary.round + 2 * length
+            while worker.primary.round < last:
                 bench.step(worker)
         kept = tracemalloc.get_traced_memory()[0]
     finally:
@@ -487,7 +488,7 @@ def test_low_precision_weights_merge_without_an_extra_copy_of_the_anchor() -> No
             for effect in effects:
                 if isinstance(effect, SendToPeers):
                     worker.receive(effect.message)
-            assert worker.position.round == 1
+            assert worker.status.position.round == 1
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()

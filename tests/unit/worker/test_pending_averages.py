@@ -9,9 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from loscar._sync.model_sync import SyncScheduleOverrides
-from loscar._sync.round_reporter import SessionHooks
-from loscar._sync.shards import ShardedSync
+from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods.dppf import Dppf
@@ -31,7 +29,7 @@ def make_worker(**config: Any) -> SimulatedSync:
     """Create a worker with a model of zeros that contributes to rounds without waiting for its steps."""
     view = FlatModel(nn.ParameterList([nn.Parameter(torch.zeros(SIZE))]))
     engine = WorkerStateMachine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
-    engine._run.config = RunConfig(selection=SelectionKind.SWEEP, density=1 / SWEEP_LENGTH, **config)
+    engine.run.config = RunConfig(selection=SelectionKind.SWEEP, density=1 / SWEEP_LENGTH, **config)
     worker = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
     worker.communicator.enable_prefetch(None)
     return worker
@@ -60,7 +58,7 @@ def make_aggregate(round_: int, anchor: float, change: float, *, sent: float | N
 def merged_values(worker: SimulatedSync, round_: int) -> set[float]:
     """Merge all pending updates and return the model's values at the coordinates of `round_`."""
     worker.primary.merge_pending()
-    return set(worker.copy_local_values()[make_aggregate(round_, 0, 0).indices].tolist())
+    return set(worker.flat_model.read_values()[make_aggregate(round_, 0, 0).indices].tolist())
 
 
 def test_aggregates_of_the_same_coordinates_are_combined() -> None:
@@ -69,7 +67,7 @@ def test_aggregates_of_the_same_coordinates_are_combined() -> None:
         worker.communicator.deliver_to_training_thread([make_aggregate(round_, round_, 2, sent=0.5)])
     assert sum(waiting.selection.size for waiting in worker.mailbox.updates) == SIZE
     assert merged_values(worker, 1) == {3 * 1.5}
-    assert worker.round == 3 * SWEEP_LENGTH
+    assert worker.primary.round == 3 * SWEEP_LENGTH
 
 
 def test_aggregates_are_not_combined_across_another_update() -> None:
@@ -94,8 +92,7 @@ def test_all_shards_use_the_progress_of_shard_0(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Dppf, "push_strength_at", lambda _, progress: seen.append(progress) or 0.0)
     first, second = make_worker(method="dppf", rounds=100), make_worker(method="dppf", shard=Shard(1, 2))
     first.engine.anchor.position = Position(1, 90)
-    shards = [(worker.flat_model, worker.communicator) for worker in (first, second)]
-    ShardedSync(first.flat_model, shards, SyncScheduleOverrides(), first.stats, SessionHooks())
+    ServerGroup(first.flat_model, [first.primary, second.primary], first.stats)
     for worker in (first, second):
         worker.communicator.deliver_to_training_thread([make_aggregate(90, 0, 1, sent=1)])
     assert seen == [0.9, 0.9]

@@ -166,7 +166,7 @@ class AttachContext:
         if self.session is None:
             self._join(optimizer)
             assert self.session is not None
-            self.session._after_step(optimizer)
+            self.session.internals.step_counter.on_optimizer_step(optimizer)
 
     def _start_gate_if_needed(self, session: Session, optimizer: Optimizer) -> None:
         """Begin to skip passes if the run splits the script's work or has finished."""
@@ -176,7 +176,7 @@ class AttachContext:
                 self._gate.start(session, optimizer)
         elif self._gate.has_started:
             return
-        elif session._run_splits_work:
+        elif session.status.splits_work:
             self._gate.start(session, optimizer, split_data=self._splitter is not None)
         else:
             self._gate.close()  # Training runs without any patches until the run has finished.
@@ -239,8 +239,8 @@ class AttachContext:
         finally:
             for p in frozen:
                 p.requires_grad_(False)
-        log.info("%s joined run %s with %s", self.session.name, self.session.run_name, type(model).__name__)
-        self._batches.on_join(self.session)
+        log.info("%s joined run %s with %s", self.session.name, self.session.status.run_name, type(model).__name__)
+        self._batches.on_join(self.session.internals.servers)
         self._schedule.on_join(self.session)
         self._on_join(self.session)
         if self._joined_marker is not None:

@@ -26,9 +26,8 @@ from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from loscar._sync.shards import ShardedClient
+from loscar._sync.server_group import ServerGroup
 from loscar._torch.optimizer_hooks import pre_step_hook
-from loscar.session import Session
 
 MAX_SAMPLED_VALUES = 1024
 """Number of evenly spaced values by which a tensor is represented."""
@@ -50,7 +49,7 @@ class BatchFingerprinter:
 
     def __init__(self) -> None:
         self._thread_id = 0
-        self._client: ShardedClient | None = None
+        self._servers: ServerGroup | None = None
         self._steps_at_join = 0
         self._inputs: list[bytes] = []  # A digest of each observed call.
         self._num_first_step_inputs: int | None = None  # Set by the first optimizer step.
@@ -62,16 +61,16 @@ class BatchFingerprinter:
         pre_step_hook.add_listener(self._before_step)
         self._set_observing(observing=True)
 
-    def on_join(self, session: Session) -> None:
+    def on_join(self, servers: ServerGroup | None) -> None:
         """Continue with the second step, if the first was observed and this rank talks to the server."""
-        if self._num_first_step_inputs is None or session._participant is None:
+        if self._num_first_step_inputs is None or servers is None:
             self.close()
             return
-        self._client = session._participant.client
-        if session._participant.run_splits_work:
+        self._servers = servers
+        if servers.status.splits_work:
             self._report(b"".join(self._inputs))
             return
-        self._steps_at_join = session.steps
+        self._steps_at_join = servers.stats.steps
         self._set_observing(observing=True)
 
     def close(self) -> None:
@@ -90,18 +89,19 @@ class BatchFingerprinter:
             self._num_first_step_inputs = len(self._inputs)
             self._gradient = _digest_gradient(optimizer)
             self._set_observing(observing=False)
-        elif self._client is not None and self._client.steps > self._steps_at_join:
+        elif self._servers is not None and self._servers.stats.steps > self._steps_at_join:
             first = self._inputs[: self._num_first_step_inputs]
             second = self._inputs[self._num_first_step_inputs :]
-            if first and not second and self._client.steps == self._steps_at_join + 1:
+            if first and not second and self._servers.stats.steps == self._steps_at_join + 1:
                 return  # This is another optimizer of the first step.
             inputs_vary = first and not set(second) <= set(first)
             self._report(b"".join(self._inputs) if inputs_vary else self._gradient)
 
     def _report(self, summary: bytes | None) -> None:
         self.close()
-        if summary and self._client is not None:
-            self._client.report_batch_fingerprint(int.from_bytes(blake2b(summary, digest_size=8).digest(), "little"))
+        if summary and self._servers is not None:
+            self._servers.stats.batch_fingerprint = int.from_bytes(blake2b(summary, digest_size=8).digest(), "little")
+            self._servers.primary_connection.request_heartbeat()
 
     @_disable_dynamo
     def record_call(self, inputs: object) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from loscar._attach.script_report import FinalModelRecord
-from loscar._sync.shards import ShardedClient
+from loscar._sync.server_group import ServerGroup
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_proto.formats.model_file import save_model
 
@@ -23,14 +23,14 @@ class FinalModelWriter:
     """Writes the final model of one session.
 
     Args:
-        client: The worker's connection to the run.
+        servers: The worker's connection to the run.
         path: The file to write or replace. If None, a new file is created in `directory`.
         directory: The working directory of `loscar worker`.
         report_dir: The directory in which `loscar worker` expects the result.
     """
 
-    def __init__(self, client: ShardedClient, path: Path | None, directory: Path, report_dir: Path) -> None:
-        self._client = client
+    def __init__(self, servers: ServerGroup, path: Path | None, directory: Path, report_dir: Path) -> None:
+        self._servers = servers
         self._path = path
         self._directory = directory
         self._report_dir = report_dir
@@ -40,7 +40,7 @@ class FinalModelWriter:
         """Write the model, unless an earlier call has done so and the script has left that file alone."""
         if self._written is not None and self._written == self._file_version():
             return
-        final = self._client.final_model()
+        final = self._servers.final_model()
         error = ""
         try:
             self._path = self._save(final, self._path, self._directory)
@@ -50,7 +50,7 @@ class FinalModelWriter:
             with suppress(OSError):  # A temporary directory is a poor place for a model, but better than none.
                 self._path = self._save(final, None, Path(tempfile.gettempdir()))
         self._written = self._file_version()
-        layout = self._client.flat_model.layout
+        layout = self._servers.flat_model.layout
         record = FinalModelRecord(
             path=str(self._path or ""),
             error=error,
@@ -61,9 +61,9 @@ class FinalModelWriter:
 
     def _save(self, final: tuple[Floats, Floats] | None, path: Path | None, directory: Path) -> Path:
         """Save `final`, or else the local model, to `path` or else a new file in `directory`. Return the file."""
-        model = self._client.flat_model
+        model = self._servers.flat_model
         vector, buffers = final or (model.read_parameters(), model.read_buffers())
-        end_marker = self._client.end_marker if final else ""
+        end_marker = self._servers.status.end_marker if final else ""
         target = path or _create_new_file(directory)
         temp_path = target.with_name(f"{target.name}.{uuid4().hex}.part")  # Workers may have the same --save-model.
         try:

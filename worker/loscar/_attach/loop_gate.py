@@ -95,7 +95,7 @@ class LoopGate:
         """
         self._session = session
         self._thread = threading.get_ident()
-        self._parameters = list(session._flat_model._parameters)
+        self._parameters = list(session.internals.flat_model.parameters)
         if session.finished:
             log.info(
                 "the run has finished, so the script's remaining training steps are skipped; "
@@ -105,9 +105,13 @@ class LoopGate:
             raise cannot_split_error("split_data would give the machines different batches", "remove that option")
         elif self._is_in_backward:
             raise cannot_split_error(*STEP_IN_BACKWARD)
+        elif session.internals.ranks is not None:
+            raise cannot_split_error("it runs in several processes, as with DDP", "start one worker for each GPU")
         else:
-            self._active_splitter = WorkSplitter(session, optimizer)
-        if session._ranks is not None:
+            servers = session.internals.servers
+            assert servers is not None
+            self._active_splitter = WorkSplitter(session, optimizer, servers.primary_connection, servers.primary)
+        if session.internals.ranks is not None:
             for ddp in live_instances(DistributedDataParallel):
                 ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
         seed = (torch.initial_seed() + 1 + session.slot) % (1 << 63)
@@ -133,7 +137,7 @@ class LoopGate:
         post_step_hook.remove_listener(self._after_step)
         self._patches.close()
         if self._session is not None:
-            self._session._is_step_skipped = False
+            self._session.internals.step_counter.is_step_skipped = False
 
     def check_step_count(self) -> None:
         """Warn if a script that has ended normally took another number of steps than the run expected."""
@@ -297,7 +301,7 @@ class LoopGate:
     @_disable_dynamo
     def _is_own(self, optimizer: Optimizer) -> bool:
         assert self._session is not None
-        return self._session._flat_model.shadow_weights.trains_model(optimizer)
+        return self._session.internals.flat_model.shadow_weights.trains_model(optimizer)
 
     @_disable_dynamo(recursive=False)  # The update rule may be compiled.
     def _on_scaler_step(
@@ -379,8 +383,10 @@ class LoopGate:
         # After the end of the run, the session still has to undo what a forward pass did to the buffers.
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
         self._computed_calls_at_step = self._replay.num_computed_calls
-        was_idle = self._replay.has_training_calls and not has_run_model and self._session._ranks is None
-        self._session._is_step_skipped = not self._applies_step and (splitter is not None or was_idle)
+        was_idle = self._replay.has_training_calls and not has_run_model and self._session.internals.ranks is None
+        self._session.internals.step_counter.is_step_skipped = not self._applies_step and (
+            splitter is not None or was_idle
+        )
         self._num_steps += 1
         self._stepped = [optimizer]
         self._unknown_sites.clear()
@@ -401,7 +407,7 @@ class LoopGate:
 
 def start_gate_if_splitting(session: Session, optimizer: Optimizer, *, split_data: bool) -> LoopGate | None:
     """Return a started gate for a trainer's callback if the run splits the work, and otherwise None."""
-    if session.finished or not session._run_splits_work:
+    if session.finished or not session.status.splits_work:
         return None
     gate = LoopGate()
     try:

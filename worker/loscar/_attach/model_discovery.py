@@ -55,7 +55,7 @@ def live_instances(cls: type[T]) -> list[T]:
 
 def is_in_open_session(session: Session, optimizer: Optimizer) -> bool:
     """Return whether `session` is open and averages any parameter that `optimizer` trains."""
-    joined_ids = {id(p) for p in session._flat_model._parameters}
+    joined_ids = {id(p) for p in session.internals.flat_model.parameters}
     return not session.closed and any(id(p) in joined_ids for p in trainable_parameters(optimizer))
 
 

@@ -35,7 +35,7 @@ class ScheduleCutOffCheck:
 
     def on_join(self, session: Session) -> None:
         # In a run that splits the work, a worker without further micro-batches finishes before the script's last step.
-        if session._participant is not None and not session._participant.run_splits_work:
+        if session.internals.servers is not None and not session.status.splits_work:
             self._session = session
 
     def close(self) -> None:
@@ -43,7 +43,7 @@ class ScheduleCutOffCheck:
 
     def _before_step(self, optimizer: Optimizer) -> None:
         session = self._session
-        if session is None or unwrap_optimizer(optimizer) is not session._optimizer:
+        if session is None or unwrap_optimizer(optimizer) is not session.internals.step_counter.optimizer:
             return
         if not session.finished:
             self._record(optimizer)

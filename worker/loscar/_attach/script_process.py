@@ -67,7 +67,7 @@ def attach_process() -> Callable[[], None]:
             error = exit_watcher.find_failure()
             if not (attached.session.finished or attached.session.closed):
                 # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
-                attached.session._flat_model.reclaim_parameters()
+                attached.session.internals.flat_model.reclaim_parameters()
             try:
                 attached.__exit__(type(error) if error else None, error, None)
             except LoscarError as exit_error:
@@ -85,10 +85,10 @@ def attach_process() -> Callable[[], None]:
 
 def _keep_final_model(report_dir: Path, session: Session, *, path: str | None, directory: str) -> None:
     """Save the final model when it arrives, before a crash can lose it."""
-    participant = session._participant
-    if participant is not None:  # Of several ranks, only the first has the global model.
-        writer = FinalModelWriter(participant.client, Path(path) if path else None, Path(directory), report_dir)
-        participant.on_final_model = writer.write
+    servers = session.internals.servers
+    if servers is not None:  # Of several ranks, only the first has the global model.
+        writer = FinalModelWriter(servers, Path(path) if path else None, Path(directory), report_dir)
+        session.internals.on_final_model = writer.write
 
 
 def _needs_traceback(error: LoscarError) -> bool:

@@ -18,6 +18,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from loscar._attach.model_discovery import has_stepped, live_instances
+from loscar._sync.connection import Connection
+from loscar._sync.model_sync import ModelSync
 from loscar.session import Session
 from loscar_core.data.micro_batch_schedule import MAX_LOOKAHEAD_S, MAX_QUEUED_MICRO_BATCHES, MicroBatchReport
 from loscar_core.errors import ConfigError, LoscarError
@@ -98,22 +100,25 @@ class WorkSplitter:
     Args:
         session: The open session of a run with `split_work`.
         optimizer: The optimizer that is about to take the script's first step in this process.
+        connection: The connection to the server that assigns the micro-batches.
+        sync: The synchronization with that server.
 
     Raises:
         ConfigError: If the number of steps or the step of a resumed script is unknown, or the script is not supported.
     """
 
-    def __init__(self, session: Session, optimizer: Optimizer) -> None:
-        if session._ranks is not None:
-            raise cannot_split_error("it runs in several processes, as with DDP", "start one worker for each GPU")
+    def __init__(self, session: Session, optimizer: Optimizer, connection: Connection, sync: ModelSync) -> None:
         if any(scheduler.optimizer is optimizer for scheduler in live_instances(ReduceLROnPlateau)):
             raise cannot_split_error(
                 "ReduceLROnPlateau would choose different learning rates on different machines", "use a fixed schedule"
             )
-        assert session._participant is not None
         self._session = session
-        self._client = session._participant.client
-        self._table = self._client.primary_runner.connection.data_cursors
+        self._connection = connection
+        self._communicator = sync.communicator
+        self._mailbox = sync.mailbox
+        self._stats = sync.stats
+        self._run_id = session.status.run_id
+        self._table = connection.data_cursors
         self._cursor = self._table.micro_batches
         trainer = _find_trainer_state()
         self._total_steps = self._find_total_steps(trainer)
@@ -131,10 +136,10 @@ class WorkSplitter:
         self._min_lookahead_s = MIN_LOOKAHEAD_S
         self._num_computed = 0
         self._steps_without_work = 0
-        session._participant.splits_work = True
+        self._table.follows_micro_batches = True
 
     def _find_total_steps(self, trainer: _TrainerState | None) -> int:
-        config = self._client.status.config
+        config = self._communicator.status.config
         assert config is not None
         known = None if trainer is None else trainer.total_steps
         if None not in (known, config.steps) and known != config.steps:
@@ -150,7 +155,7 @@ class WorkSplitter:
 
     def _find_saved_step(self, optimizer: Optimizer) -> int:
         run_id, _, step = optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
-        if run_id == self._session.run_id:
+        if run_id == self._run_id:
             return int(step)
         if has_stepped(optimizer):
             raise cannot_split_error(
@@ -186,19 +191,20 @@ class WorkSplitter:
         self._running_timer = None
 
     def _busy_s(self) -> float:
-        return time.perf_counter() - self._session.idle_s
+        return time.perf_counter() - self._stats.idle_s
 
     def _wait_for_assignment(self) -> bool:
         """Return whether the next micro-batch is this worker's. This waits only if the server has not said so yet."""
-        table, client = self._table, self._client
+        table = self._table
         started_s = time.perf_counter()
         has_waited = has_warned = False
         with table.condition:
             while (is_own := self._cursor.begin_next()) is None:
-                client.primary.mailbox.raise_if_failed()
-                if client.status.run_finished or self._session.closed or self._session.draining:
+                self._mailbox.raise_if_failed()
+                if self._communicator.status.run_finished or self._session.closed or self._stats.draining:
                     return False
-                if not has_warned and not client.connected and time.perf_counter() > started_s + OUTAGE_WARNING_S:
+                is_outage = not self._connection.connected and time.perf_counter() > started_s + OUTAGE_WARNING_S
+                if is_outage and not has_warned:
                     has_warned = True
                     log.warning("training pauses until the server is reachable and assigns further micro-batches")
                 self._request_more()
@@ -209,7 +215,7 @@ class WorkSplitter:
                 self._request_more()
         if has_waited:
             waited_s = time.perf_counter() - started_s
-            client.record_wait(waited_s)
+            self._stats.record_wait(waited_s)
             self._min_lookahead_s = min(max(self._min_lookahead_s, 4 * waited_s), MAX_REGULAR_LOOKAHEAD_S)
         return is_own
 
@@ -217,12 +223,12 @@ class WorkSplitter:
         # Regular heartbeats carry the report too, so a lost reply delays the next request only until one of them.
         if not self._table.awaits_micro_batches:
             self._table.awaits_micro_batches = True
-            self._client.primary_runner.send_heartbeat()
+            self._connection.request_heartbeat()
 
     @property
     def _lookahead_s(self) -> float:
         regular_s = LOOKAHEAD_RUN_FRACTION * (time.perf_counter() - self._joined_s)
-        network_s = max(self._min_lookahead_s, 4 * (self._client.rtt_s or 0.0))
+        network_s = max(self._min_lookahead_s, 4 * (self._connection.rtt_s or 0.0))
         compute_s = self._compute_timer.mean_s
         slow_start_s = self._num_computed * compute_s  # The first estimates of the speeds are rough.
         return max(min(max(regular_s, network_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
@@ -257,7 +263,9 @@ class WorkSplitter:
             self._has_started = True
             self._per_step = self._per_step or num_passes
             self._step += earlier_steps if self._counts_own_steps else 0
-            applies = self._session.joined_at_start  # Otherwise the run is past this batch and this learning rate.
+            applies = (
+                self._session.status.joined_at_start
+            )  # Otherwise the run is past this batch and this learning rate.
             self._steps_without_work = 0 if applies else MAX_ZERO_GRADIENT_STEPS
         with self._table.condition:
             self._cursor.advance_to((self._step + 1) * self._per_step)
@@ -269,7 +277,7 @@ class WorkSplitter:
     def count_step(self, optimizer: Optimizer) -> None:
         """Count a step of the script, also after the end of the run."""
         self._step += 1
-        optimizer.param_groups[0][POSITION_KEY] = f"{self._session.run_id}:{self._step}"
+        optimizer.param_groups[0][POSITION_KEY] = f"{self._run_id}:{self._step}"
 
     def finish_if_done(self) -> None:
         """Wait for the run's final model if this worker has no micro-batch left."""
@@ -278,7 +286,7 @@ class WorkSplitter:
             end = cursor.position + (self._total_steps - self._step) * max(self._per_step, self._passes_in_last_step)
             # A worker that is still skipping forward must not make the others wait for it.
             is_done = cursor.frontier >= end and not (cursor.queue and cursor.queue[0] < end)
-        if (is_done or self._step >= self._total_steps) and not self._session.draining:
+        if (is_done or self._step >= self._total_steps) and not self._stats.draining:
             log.info("%s computed %d of the script's %d micro-batches", self._session.name, self._num_computed, end)
             self._session.finish()
 

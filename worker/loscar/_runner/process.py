@@ -216,15 +216,15 @@ def run_worker(
         return _exit_already_finished(options, str(error))
     with session:
         batches = _make_batches(options, task, session, saved)
-        trainer = Trainer(task, model, session.method, batches)
+        trainer = Trainer(task, model, session.status.method, batches)
         if saved is not None:
             _load_optimizer(options, trainer.optimizer, saved)
             log.info("%s resumes from %s after %d steps", session.name, options.checkpoint, session.steps)
         if metrics is not None:
-            metrics.set_session(session)
+            metrics.session = session
         if on_join is not None:
             on_join(session)
-        log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
+        log.info("%s joined run %s at slot %d", session.name, session.status.run_name, session.slot)
         checkpointer = WorkerCheckpointer(
             options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, audit_log
         )
@@ -241,7 +241,7 @@ def run_worker(
 
 def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -> None:
     """Write the model file, the final checkpoint and the result file that the options request."""
-    end_marker = session.end_marker if session.finished else ""
+    end_marker = session.status.end_marker if session.finished else ""
     if options.save_model is not None:
         with _output_path(options, "save_model") as path:
             values = session.copy_local_values()
@@ -365,10 +365,11 @@ def _join(
 
 def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> BatchIterator:
     """Create the iterator over this worker's part of the training data, resuming from the checkpoint if it matches."""
-    slot = session.slot
+    status = session.status
+    slot = status.slot
     indices = partition(task.labels(), options.partition, options.num_partitions, slot, options.seed)
     # A worker that takes over a slot later must not repeat the data order of the slot's first worker.
-    incarnation = 0 if session.joined_at_start else int.from_bytes(session._incarnation[:4], "little")
+    incarnation = 0 if status.joined_at_start else int.from_bytes(bytes.fromhex(status.incarnation)[:4], "little")
     state = None if saved is None else saved["batches"]
     if state is not None and state["slot"] != slot:
         log.warning(
@@ -422,13 +423,13 @@ def collect_results(session: Session, timer: StepTimer) -> dict[str, Any]:
         "slot": session.slot,
         "finished": session.finished,
         "steps": session.steps,
-        "run_seconds": session.elapsed_s,
-        "idle_seconds": session.idle_s,
-        "idle_fraction": session.idle_fraction,
-        "overhead_seconds": session.overhead_s,
+        "run_seconds": session.status.elapsed_s,
+        "idle_seconds": session.status.idle_s,
+        "idle_fraction": session.status.idle_fraction,
+        "overhead_seconds": session.status.overhead_s,
         "step_seconds_median": timer.median_s,
-        "bytes_up": session.bytes_up,
-        "bytes_down": session.bytes_down,
-        "contributions": session.contributions,
-        "reconnects": session.reconnects,
+        "bytes_up": session.status.bytes_up,
+        "bytes_down": session.status.bytes_down,
+        "contributions": session.status.contributions,
+        "reconnects": session.status.reconnects,
     }

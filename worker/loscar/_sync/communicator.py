@@ -3,7 +3,7 @@
 The I/O thread owns the engine (the worker's protocol state machine), and the training thread owns the model. This
 module turns the actions that the engine requests (effects) into work that the training thread can do quickly, and
 turns the model values that the training thread copies (snapshots) into messages. The training thread sees the engine
-only through a locked queue (the mailbox) and the published `WorkerStatus`.
+only through a locked queue (the mailbox) and the published `EngineStatus`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import TypeGuard
+from typing import Any, TypeGuard
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from loscar._sync.snapshot_prefetch import SnapshotPrefetcher, can_prefetch, canonical_round_plan
-from loscar._sync.status import TrafficCounters, WorkerStatus
+from loscar._sync.status import EngineStatus, TrafficCounters
 from loscar._sync.thread_mailbox import (
     CopyRequest,
     Mailbox,
@@ -40,7 +41,9 @@ from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.messages import WorkerMessage
+from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.worker.checkpoint import SavedWorker, export_worker, import_worker
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
@@ -56,6 +59,7 @@ from loscar_core.worker.effects import (
 )
 from loscar_core.worker.encoded_vector import EncodedVector
 from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_proto.formats.checkpoint import encode_worker_state
 from loscar_proto.system.plugins import load_method
 
 EMPTY_SELECTION = PreparedSelection(0, ())
@@ -87,7 +91,7 @@ class Communicator:
     Attributes:
         mailbox: The work that is queued for the training thread.
         status: The latest published state of the engine. Any thread may read it.
-        primary: The communicator whose server decides when the run ends. By default, this one.
+        progress_source: The communicator whose server knows the run's limits. By default, this one.
     """
 
     def __init__(
@@ -103,7 +107,7 @@ class Communicator:
     ) -> None:
         self.mailbox = Mailbox(condition)
         self.status = make_status(engine)
-        self.primary = self
+        self.progress_source = self
         self._engine = engine
         self._flat_model = flat_model
         self._send = send
@@ -187,17 +191,13 @@ class Communicator:
         """Notify the server that this worker can start training, so that rounds may wait for its updates."""
         self._call_soon(lambda: self._send(self._engine.send_ready_message()))
 
-    def stop_run(self, reason: str) -> None:
-        """Ask the server to end the run."""
-        self._call_soon(lambda: self._send(self._engine.request_stop(reason)))
-
-    def free_global_model(self) -> None:
-        """Free this worker's copy of the global model. Call this only after the connection has closed."""
-        self._engine.release_anchor()
+    def stop_run(self, reason: str, *, relayed: bool = False) -> None:
+        """Ask the server to end the run. Pass `relayed` if another server has decided that."""
+        self._call_soon(lambda: self._send(self._engine.request_stop(reason, relayed=relayed)))
 
     # --- Called on the I/O thread ---------------------------------------------------------------------------
 
-    def publish_status(self) -> WorkerStatus:
+    def publish_status(self) -> EngineStatus:
         """Copy the protocol state machine's current state into `status`, which other threads read, and return it."""
         self.status = make_status(self._engine)
         return self.status
@@ -210,7 +210,7 @@ class Communicator:
         end of the run.
         """
         engine = self._engine
-        if effects or engine.plan is not self.status.plan or engine.welcome is not self.status.welcome:
+        if effects or engine.plan is not self.status.plan or engine.run.welcome is not self.status.welcome:
             self.publish_status()
         items = [item for effect in effects if (item := self._prepare(effect)) is not None]
         if not items:
@@ -241,6 +241,40 @@ class Communicator:
         if prefetcher is not None and round_to_prefetch is not None:
             prefetcher.on_round_open(round_to_prefetch)
 
+    def copy_global_model(self) -> tuple[Floats, Floats]:
+        """Return copies of the global model's parameters and buffers, as flat float32 arrays."""
+        return self._engine.anchor.vector.copy(), self._engine.anchor.buffers.copy()
+
+    def free_global_model(self) -> None:
+        """Free this worker's copy of the global model. Call this only after the connection has closed."""
+        self.mailbox.run_end = None
+        self._engine.anchor.free_parameters()
+
+    def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
+        """Return the engine's state as named arrays for a checkpoint.
+
+        Returns None if the mailbox has changed since `mailbox_version`, because the state would not match the model.
+        """
+        self.poll_host_copies()  # Snapshots that were already taken belong to the state.
+        if self.mailbox.version != mailbox_version:
+            return None
+        return encode_worker_state(export_worker(self._engine))
+
+    def import_state(self, saved: SavedWorker, frozen_fingerprints: Sequence[Sequence[Any]], steps: int) -> None:
+        """Restore the engine's state before it connects. The other arguments describe the model when it was saved."""
+        engine = self._engine
+        run_layout = saved.state.layout
+        # Training may have changed frozen tensors since the run began, so compare them with their saved fingerprints.
+        frozen = tuple(
+            replace(spec, fingerprint=tuple(fingerprint))
+            for spec, fingerprint in zip(run_layout.frozen, frozen_fingerprints, strict=True)
+        )
+        require_same_layout(replace(run_layout, frozen=frozen), engine.layout)
+        engine.layout = run_layout
+        import_worker(engine, saved)
+        engine.builder.unsent_steps.restart(steps)
+        self.publish_status()
+
     def poll_host_copies(self) -> None:
         """Run the callbacks whose GPU-to-host copies have completed, and poll again later if any remain."""
         while self._awaiting_copies:
@@ -250,11 +284,6 @@ class Communicator:
                 return
             self._awaiting_copies.popleft()
             callback()
-
-    def fail(self, error: BaseException) -> None:
-        """Report an error of the I/O side to the training thread. Only the first error is kept."""
-        with self.mailbox.modify():
-            self.mailbox.failure = self.mailbox.failure or error
 
     def _defer_to_training_thread(self, pending: PendingRound) -> None:
         with self.mailbox.modify():
@@ -385,7 +414,7 @@ class Communicator:
         new_anchor = aggregate.new_anchor if aggregate.encoded_delta is None else pool.copy(aggregate.new_anchor)
         if aggregate.plan.kind is RoundKind.FINAL:
             return Merge(new_anchor, keep=0.0)
-        run_status = self.primary.status
+        run_status = self.progress_source.status
         progress = run_status.run_progress(run_status.elapsed_s, run_status.global_steps) or 0.0
         fraction = new_anchor.size / self._flat_model.total_parameters
         method = self.method
@@ -394,7 +423,7 @@ class Communicator:
 
         def merge_chunk(chunk: slice, sent: Floats | None) -> Merge | None:
             indexer = slice_indexer(everything if aggregate.indices is None else aggregate.indices, chunk)
-            anchor = read_only_view(self._engine.rounder.rounded(indexer, aggregate.anchor[chunk]))
+            anchor = read_only_view(self._engine.builder.rounder.rounded(indexer, aggregate.anchor[chunk]))
             return method.merge(
                 MergeInput(anchor, new_anchor[chunk], sent, aggregate.fully_included, fraction, progress=progress)
             )
@@ -476,23 +505,25 @@ class PendingUpdateCompactor:
         return torch.from_numpy(storage).view(dtype)[: values.numel()].copy_(values)
 
 
-def make_status(engine: WorkerStateMachine) -> WorkerStatus:
+def make_status(engine: WorkerStateMachine) -> EngineStatus:
     """Return an immutable copy of the protocol state that the training thread needs."""
     counts = engine.contribution_log
-    return WorkerStatus(
-        name=engine.name,
-        incarnation=engine.incarnation,
-        run_id=engine.run_id,
-        slot=engine.slot,
-        welcome=engine.welcome,
-        config=engine.config,
+    return EngineStatus(
+        name=engine.membership.name,
+        incarnation=engine.membership.incarnation,
+        run_id=engine.run.run_id,
+        slot=engine.membership.slot,
+        welcome=engine.run.welcome,
+        config=engine.run.config,
         position=engine.anchor.position,
         last_round=engine.last_round,
         plan=engine.plan,
-        elapsed_s=engine.elapsed_s,
-        global_steps=engine.global_steps,
-        pending_workers=engine.pending_workers,
-        traffic=TrafficCounters(engine.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred),
+        elapsed_s=engine.progress.elapsed_s,
+        global_steps=engine.progress.global_steps,
+        pending_workers=engine.progress.pending_workers,
+        traffic=TrafficCounters(
+            engine.builder.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred
+        ),
     )
 
 

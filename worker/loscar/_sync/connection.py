@@ -1,13 +1,14 @@
 """Keeps a gRPC stream to one server open, passes its messages to the protocol engine, and sends the engine's messages.
 
-Everything here runs on the I/O thread. When a stream breaks, the connection opens a new channel to the same address,
-with exponential backoff and jitter. If the stream was cut after it had made progress, it tries the same address at
-once. It raises the errors that a retry cannot fix.
+Except for the section that says otherwise, this runs on the I/O thread.
+When a stream breaks, the connection opens a new channel with exponential backoff and jitter, or at once if the stream
+was cut after it had made progress. It raises the errors that a retry cannot fix.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import logging
 import time
@@ -21,7 +22,7 @@ import grpc
 
 from loscar._sync.allreduce import AllReduce
 from loscar._sync.data_assignments import DataCursorTable
-from loscar._sync.event_loop import register_server_address
+from loscar._sync.event_loop import get_shared_loop, register_server_address
 from loscar._sync.retry_policy import RetryPolicy
 from loscar._sync.stream_monitor import DEFAULT_HEARTBEAT_S, StreamMonitor
 from loscar_core.errors import (
@@ -84,6 +85,8 @@ log = logging.getLogger("loscar.worker")
 
 DEFAULT_LEASE_S = 15.0
 LEAVE_FLUSH_TIMEOUT_S = 5.0
+CLOSE_TIMEOUT_S = 15.0
+"""How long `close` waits for the connection to end. This is longer than any of the connection's own timeouts."""
 MIN_WAIT_S = 0.05
 PROBE_TIMEOUT_S = 5.0
 """How long a worker waits for the call that asks why its stream was refused."""
@@ -98,7 +101,7 @@ class ConnectionOptions:
         security: The token and certificates.
         connect_timeout_s: Seconds to keep trying until a server first accepts the worker.
         server_timeout_s: Seconds to keep trying after a connection was lost.
-        bandwidth: The worker's bandwidth limit, which the connections to all shards share.
+        bandwidth: The worker's bandwidth limit, which all of its connections share.
     """
 
     address: str
@@ -124,6 +127,9 @@ class Connection:
         data_cursors: The worker's data assignments, which the heartbeats report and refill.
     """
 
+    _loop: asyncio.AbstractEventLoop  # Set by `start`.
+    _on_failure: Callable[[BaseException], None]
+
     def __init__(
         self, engine: WorkerStateMachine, options: ConnectionOptions, make_report: Callable[[], WorkerReport]
     ) -> None:
@@ -144,6 +150,7 @@ class Connection:
         self._leaving = asyncio.Event()
         self._all_reduce: AllReduce | None = None
         self._run_ended = False
+        self._task: concurrent.futures.Future[None] | None = None
 
     @property
     def reconnects(self) -> int:
@@ -159,6 +166,63 @@ class Connection:
             chunk = self._snapshot_chunks[0]
             num_bytes += 4 * (chunk.total - chunk.offset)
         return num_bytes
+
+    # --- Called by the training thread ----------------------------------------------------------------------
+
+    def start(
+        self, deliver: Callable[[Sequence[WorkerEffect]], None], on_failure: Callable[[BaseException], None]
+    ) -> None:
+        """Start `run` on the process's I/O thread. `on_failure` receives its error, and those of callbacks."""
+
+        async def run() -> None:
+            try:
+                await self.run(deliver)
+            except BaseException as error:
+                if not isinstance(error, LoscarError):
+                    log.debug("the background task failed", exc_info=error)
+                on_failure(error)
+                if not isinstance(error, Exception):
+                    raise
+
+        self._loop = get_shared_loop()
+        self._on_failure = on_failure
+        self._task = asyncio.run_coroutine_threadsafe(run(), self._loop)
+
+    @property
+    def ended(self) -> bool:
+        """Whether the connection has ended permanently, normally or with an error."""
+        return self._task is not None and self._task.done()
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Schedule `callback` on the I/O thread. If it fails, the worker leaves the run."""
+        self._loop.call_soon_threadsafe(self._run_callback, callback)
+
+    def request_heartbeat(self) -> None:
+        """Send a heartbeat now instead of at the next interval."""
+        self.call_soon(self.send_heartbeat)
+
+    def close(self, reason: LeaveReason, detail: str) -> None:
+        """Leave the run, and wait until the connection has closed."""
+        if self._task is None:
+            return
+        self._loop.call_soon_threadsafe(self.leave, reason, detail)
+        try:
+            self._task.result(CLOSE_TIMEOUT_S)
+        except concurrent.futures.TimeoutError:
+            log.warning("the connection did not close within %g s", CLOSE_TIMEOUT_S)
+            self._task.cancel()
+
+    # --- Callbacks ------------------------------------------------------------------------------------------
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
+        self._loop.call_later(delay_s, self._run_callback, callback)
+
+    def _run_callback(self, callback: Callable[[], None]) -> None:
+        try:
+            callback()
+        except Exception as error:
+            self._on_failure(error)
+            self.leave(LeaveReason.FAILED, str(error))
 
     # --- Sending --------------------------------------------------------------------------------------------
 
@@ -183,7 +247,7 @@ class Connection:
     def _send_all_reduce_chunk(self) -> None:
         """Queue the all-reduce's next chunk if the stream is idle, so that a large tensor does not delay rounds."""
         if self._all_reduce is not None and self.connected and self.queued_bytes == 0:
-            chunk = self._all_reduce.next_chunk(self.engine.message_bytes)
+            chunk = self._all_reduce.next_chunk(self.engine.builder.message_bytes)
             if chunk is not None:
                 self._send(chunk)
 
@@ -203,7 +267,7 @@ class Connection:
         self._leaving.set()
 
     def _send(self, message: WorkerMessage) -> None:
-        if isinstance(message, StopRun) and self.engine.welcome is not None and self.engine.welcome.stop_denied:
+        if isinstance(message, StopRun) and self.engine.run.welcome is not None and self.engine.run.welcome.stop_denied:
             self.send_heartbeat()  # The server accepts the request if the reported steps have reached --max-steps.
         if self._outbox is not None and isinstance(message, SnapshotChunk):
             self._snapshot_chunks.append(message)
@@ -224,7 +288,7 @@ class Connection:
             return
         self._adapt_message_size(outbox)
         chunk = self._snapshot_chunks.popleft()
-        count = max(1, self.engine.message_bytes // 4)
+        count = max(1, self.engine.builder.message_bytes // 4)
         if len(chunk.values) > 4 * count:
             self._snapshot_chunks.appendleft(chunk.slice(count))
             chunk = chunk.slice(0, count)
@@ -277,7 +341,7 @@ class Connection:
                 return
             outcome = stream.outcome(cause)
             cut_target = target if outcome.accepted and outcome.cut is not None else None
-            delay_s = retry.on_failure(cause, target, outcome, is_training=self.engine.initialized)
+            delay_s = retry.on_failure(cause, target, outcome, is_training=self.engine.run.initialized)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
 
@@ -389,8 +453,8 @@ class Connection:
             if await self._on_data(call, data):
                 return
             del done, read, data  # A message may be as large as the model.
-            if self.engine.welcome is not None:
-                timeout_s = self.engine.welcome.lease_s
+            if self.engine.run.welcome is not None:
+                timeout_s = self.engine.run.welcome.lease_s
 
     async def _on_data(self, call: Any, data: bytes) -> bool:
         """Process one gRPC message, and return whether the server has ended the worker's membership."""
@@ -494,7 +558,7 @@ class Connection:
         default = self.engine.sizes.message_bytes
         floor = MIN_MESSAGE_BYTES if self._stream.was_cut else default
         proven = max(floor, outbox.window.acked_bytes // MIN_MESSAGES_PER_STREAM)
-        self.engine.set_message_bytes(min(proven, outbox.rate_meter.max_message_bytes(default)))
+        self.engine.builder.message_bytes = min(proven, outbox.rate_meter.max_message_bytes(default))
 
     async def _write(self, call: Any, outbox: Outbox) -> None:
         def on_drained() -> None:
@@ -510,7 +574,7 @@ class Connection:
 
     async def _send_heartbeats(self) -> None:
         while True:
-            welcome = self.engine.welcome
+            welcome = self.engine.run.welcome
             await asyncio.sleep(welcome.heartbeat_s if welcome else DEFAULT_HEARTBEAT_S)
             self.send_heartbeat()
 

@@ -22,6 +22,7 @@ class DataCursorTable:
         condition: Guards the cursors, and is notified when new assignments arrive.
         by_name: The cursor that holds this state for each dataset, keyed by the dataset's name.
         micro_batches: The worker's micro-batches in a run that splits a script's work.
+        follows_micro_batches: Whether the training loop computes only the micro-batches that are assigned to it.
         make_micro_batch_report: Describes the loop's position in such a run; None while the worker does not train.
         awaits_micro_batches: Whether the worker has asked for micro-batches and the reply is outstanding.
     """
@@ -30,6 +31,7 @@ class DataCursorTable:
         self.condition = threading.Condition()
         self.by_name: dict[str, DataCursor] = {}
         self.micro_batches = MicroBatchCursor()
+        self.follows_micro_batches = False
         self.make_micro_batch_report: Callable[[], MicroBatchReport] | None = None
         self.awaits_micro_batches = False
         self._pending_heartbeat_ns = 0  # Timestamp of the report that awaits its reply, or 0.

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import os
 import pickle
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from zlib import crc32
 
@@ -20,7 +19,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from loscar._sync.blocking_calls import Participant
+from loscar._sync.status import SessionStatus
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
@@ -39,14 +38,6 @@ NUM_CHECKSUM_SAMPLES = 4096
 
 SHORT_MESSAGE_BYTES = 2048
 """Size of the fixed buffer in which small outcomes are broadcast."""
-
-BROADCAST_PROPERTIES = (
-    *("name", "slot", "run_id", "run_name", "end_marker", "method"),
-    *("joined_at_start", "started", "draining", "in_final_round", "finished"),
-    *("steps", "loss", "round", "position", "progress", "elapsed_s", "idle_s", "idle_fraction", "overhead_s"),
-    *("contributions", "bytes_up", "bytes_down", "reconnects", "connected", "rtt_s"),
-)
-"""The session properties that rank 0 sends to all ranks after each call."""
 
 
 def multi_rank_split_error() -> ConfigError:
@@ -95,7 +86,7 @@ class _Outcome(NamedTuple):
     error: LoscarError | None = None
     result: Any = None
     model_changed: bool = False
-    properties: Mapping[str, Any] = {}
+    status: SessionStatus | None = None
 
 
 class RankBroadcast:
@@ -107,20 +98,17 @@ class RankBroadcast:
         timeout_s: How long to wait for the other ranks to create theirs.
 
     Attributes:
-        participant: Rank 0's participant after `join`. None on the other ranks.
-        properties: The `BROADCAST_PROPERTIES` as of the last call. They are equal on all ranks, so a training loop
-            takes the same branches everywhere.
-        closed: Whether `close` was called on this rank.
+        status: Rank 0's status as of the last call. It is equal on all ranks, so a training loop takes the same
+            branches everywhere.
 
     Raises:
         ConfigError: If not all ranks arrive in time.
         ModelMismatchError: If the models of the ranks have different layouts.
     """
 
+    status: SessionStatus
+
     def __init__(self, process_group: ProcessGroup, flat_model: FlatModel, timeout_s: float) -> None:
-        self.participant: Participant | None = None
-        self.properties = SimpleNamespace()
-        self.closed = False
         self._process_group = process_group
         self._ranks = dist.get_process_group_ranks(process_group)
         self._is_leader = dist.get_rank() == self._ranks[0]
@@ -143,60 +131,20 @@ class RankBroadcast:
         for layout in layouts:
             require_same_layout(layouts[0], layout)
 
-    @property
-    def is_usable(self) -> bool:
-        """Whether collective calls are still possible. A script may destroy its process group before the session."""
-        return not self.closed and dist.is_initialized()
+    def describe_step(self) -> str:
+        """Return the name of a step for `call`. After 0, 1, 2, 4, ... steps, it differs if the ranks' models do."""
+        steps = self.status.steps
+        return f"step with model {self._checksum():08x}" if steps & (steps - 1) == 0 else "step"
 
-    def join(self, join_run: Callable[[], Participant]) -> None:
-        """Call `join_run` on rank 0, and give all ranks the initial model."""
+    def mark_model_changed(self) -> None:
+        """Make the current call broadcast the model, although the versions of its storages may be unchanged."""
+        self._broadcast_version = []
 
-        def join_as_leader() -> None:
-            self.participant = join_run()
-            self.participant.unflattens_on_close = False  # The model may be broadcast until `close`.
-            self.participant.client.disable_merge_time_budget()  # Every time slice would cost a broadcast of the model.
-
-        self._run_on_leader("join", join_as_leader)
-
-    def call(self, description: str, function: Callable[[Participant], T]) -> T:
-        """Call `function` on rank 0, which alone talks to the server, and return or raise its result on every rank.
-
-        Args:
-            description: Name of the call. Ranks that pass a different name than rank 0 raise ConfigError.
-            function: The operation to execute. It receives the object through which rank 0 takes part in the run.
-        """
-
-        def call_as_leader() -> T:
-            assert self.participant is not None
-            return function(self.participant)
-
-        return self._run_on_leader(description, call_as_leader)
-
-    def step(self, loss: Tensor | float | None) -> None:
-        """Count an optimizer step. After 0, 1, 2, 4, 8, ... steps, also check that all ranks have the same model."""
-        steps = self.properties.steps
-        compares_models = steps & (steps - 1) == 0
-        description = f"step with model {self._checksum():08x}" if compares_models else "step"
-        self.call(description, lambda participant: participant.step(loss))
-
-    def restore_final_model(self, *, keep_parameters: bool) -> None:
-        """Undo changes to the model since the end of the run, on all ranks."""
-
-        def restore(participant: Participant) -> None:
-            if participant.restore_final_model(keep_parameters=keep_parameters):
-                self._broadcast_version = []
-
-        if self.is_usable:
-            self.call("the end", restore)
-
-    def all_reduce(self, tensor: Tensor, label: str | None, timeout_s: float, at_least: int) -> Tensor:
-        """Average a tensor over the ranks, and then over the workers of the run."""
-        self.call("all_reduce", lambda _: None)  # Detect a rank that makes another call before the sum would hang.
+    def mean_on_host(self, tensor: Tensor) -> Tensor:
+        """Return the mean of a tensor over the ranks, in host memory."""
         total = tensor.detach().cpu().to(torch.float64, copy=True)  # Some devices do not support float64.
         dist.all_reduce(total, group=self._cpu_group)
-        rank_mean = (total / len(self._ranks)).to(tensor.dtype)
-        mean = self.call("all_reduce", lambda leader: leader.all_reduce(rank_mean, label, timeout_s, at_least))
-        return mean.to(tensor.device)
+        return (total / len(self._ranks)).to(tensor.dtype)
 
     def average(self, tensors: Iterable[Tensor]) -> None:
         """Replace each tensor in place by its mean over the ranks."""
@@ -204,16 +152,13 @@ class RankBroadcast:
             dist.all_reduce(tensor, group=self._process_group)
             tensor /= len(self._ranks)
 
-    def close(self) -> None:
-        """Move the parameters out of the shared flat tensors into separate allocations, and reject further calls."""
-        if not self.closed:
-            self._flat_model.unflatten()
-        self.closed = True
+    def call(self, description: str, function: Callable[[], T], get_status: Callable[[], SessionStatus]) -> T:
+        """Call `function` and then `get_status` on rank 0, and return or raise the function's result on every rank.
 
-    def _run_on_leader(self, description: str, function: Callable[[], T]) -> T:
-        if self.closed:
-            raise SessionFailedError("the session was closed")
-        outcome = self._broadcast_outcome(self._execute(description, function) if self._is_leader else None)
+        Raises:
+            ConfigError: On a rank that passes another `description` than rank 0, and thus makes another call.
+        """
+        outcome = self._broadcast_outcome(self._execute(description, function, get_status) if self._is_leader else None)
         if description != outcome.description:
             raise ConfigError(
                 f"rank {dist.get_rank()} calls {description}, but rank {self._ranks[0]} {outcome.description}"
@@ -223,13 +168,16 @@ class RankBroadcast:
             )
         if outcome.error is not None:
             raise outcome.error
-        vars(self.properties).update(outcome.properties)
+        assert outcome.status is not None
+        self.status = outcome.status
         if outcome.model_changed:
             self._broadcast_model()
         result: T = outcome.result
         return result
 
-    def _execute(self, description: str, function: Callable[[], object]) -> _Outcome:
+    def _execute(
+        self, description: str, function: Callable[[], object], get_status: Callable[[], SessionStatus]
+    ) -> _Outcome:
         """Call `function` on rank 0, and package its result or error and the session's state for the other ranks."""
         try:
             result = function()
@@ -242,10 +190,9 @@ class RankBroadcast:
         except BaseException as error:  # After Ctrl+C, for example, the other ranks would otherwise wait forever.
             self._broadcast_outcome(_Outcome(description, InterruptedRunError(f"rank {self._ranks[0]}: {error!r}")))
             raise
-        assert self.participant is not None
-        properties = {name: getattr(self.participant.client, name) for name in BROADCAST_PROPERTIES}
-        model_changed = self._broadcast_version != self._model_version(properties["round"])
-        return _Outcome(description, result=result, model_changed=model_changed, properties=properties)
+        status = get_status()
+        model_changed = self._broadcast_version != self._model_version(status.round)
+        return _Outcome(description, result=result, model_changed=model_changed, status=status)
 
     def _broadcast_outcome(self, outcome: _Outcome | None) -> _Outcome:
         """Return the result or error of rank 0's call on every rank. The other ranks pass None.
@@ -274,13 +221,12 @@ class RankBroadcast:
     def _broadcast_model(self) -> None:
         model = self._flat_model
         model.reattach_parameters()
-        model.shadow_weights.find_shadow_weights(
-            model.storages, wait=True
-        )  # Waiting makes the result equal on all ranks.
+        # Waiting makes the result equal on all ranks.
+        model.shadow_weights.find_shadow_weights(model.storages, wait=True)
         for storage in (*model.storages, *model.shadow_weights.tensors):
             self._broadcast_tensor(storage)
-        model.broadcast_buffers(self._broadcast_tensor)
-        self._broadcast_version = self._model_version(self.properties.round)
+        model.buffers.broadcast(self._broadcast_tensor)
+        self._broadcast_version = self._model_version(self.status.round)
 
     def _broadcast_tensor(self, tensor: Tensor) -> None:
         dist.broadcast(tensor, self._ranks[0], self._cpu_group if tensor.device.type == "cpu" else self._process_group)

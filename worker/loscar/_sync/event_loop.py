@@ -15,11 +15,18 @@ import contextlib
 import os
 import socket
 import threading
+from collections.abc import Callable
+from typing import TypeVar
 
 from loscar_proto.system.event_loops import new_event_loop
 from loscar_proto.system.sockets import close_in_forked_children
 
+T = TypeVar("T")
+
 STOP_TIMEOUT_S = 5.0
+
+CALL_TIMEOUT_S = 600.0
+"""How long `call_on_io_thread` waits. With a large model, the I/O thread can be busy for a long time."""
 
 
 class EventLoopThread:
@@ -54,6 +61,15 @@ def get_shared_loop() -> asyncio.AbstractEventLoop:
         if _shared is None or _shared.pid != os.getpid():
             _shared = EventLoopThread()
         return _shared.loop
+
+
+def call_on_io_thread(function: Callable[[], T]) -> T:
+    """Call a function on the I/O thread, after everything that was scheduled there before, and return its result."""
+
+    async def call() -> T:
+        return function()
+
+    return asyncio.run_coroutine_threadsafe(call(), get_shared_loop()).result(CALL_TIMEOUT_S)
 
 
 async def register_server_address(host: str, port: int) -> None:

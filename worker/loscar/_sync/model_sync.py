@@ -18,7 +18,7 @@ from torch import Tensor
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.model_snapshots import SnapshotCopier
-from loscar._sync.round_reporter import RoundReporter
+from loscar._sync.round_reporter import RoundReporter, SessionHooks
 from loscar._sync.thread_mailbox import PendingRound, PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
@@ -96,25 +96,23 @@ class UnsentProgressTracker:
 
     Attributes:
         leave_when_drained: Whether the worker stops taking part in rounds once everything is sent.
+        in_flight: Coordinates of the upload that awaits its round's result, if any.
     """
 
     def __init__(self, num_parameters: int, *, leave_when_drained: bool) -> None:
         self.leave_when_drained = leave_when_drained
         self._unsent = np.ones(num_parameters, np.bool_)
-        self._in_flight: Indexer | None = None
+        self.in_flight: Indexer | None = None
 
     @property
     def is_drained(self) -> bool:
         return not self._unsent.any()
 
-    def on_snapshot(self, indexer: Indexer) -> None:
-        self._in_flight = indexer
-
     def on_snapshot_resolved(self, aggregate: AggregateUpdate | None) -> None:
         """Mark the parameters that were uploaded last as sent, if the round's average includes the complete upload."""
-        if self._in_flight is not None and aggregate is not None and aggregate.fully_included:
-            self._unsent[self._in_flight if aggregate.covered_indexer is None else aggregate.covered_indexer] = False
-        self._in_flight = None
+        if self.in_flight is not None and aggregate is not None and aggregate.fully_included:
+            self._unsent[self.in_flight if aggregate.covered_indexer is None else aggregate.covered_indexer] = False
+        self.in_flight = None
 
     def mark_unsent(self, indexer: Indexer | None) -> None:
         """Mark the coordinates in `indexer`, or all for None, as holding local training that must still be sent."""
@@ -128,7 +126,6 @@ class ModelSync:
         flat_model: The part of the model that this server aggregates.
         communicator: The I/O thread's side of the synchronization.
         stats: The worker's step count and clock.
-        reporter: Calls the user's callbacks after each round.
 
     Attributes:
         round: Number of the last round that was merged into the model, or 0 before the first.
@@ -137,26 +134,22 @@ class ModelSync:
     """
 
     def __init__(
-        self, flat_model: FlatModel, communicator: Communicator, stats: TrainingStats, reporter: RoundReporter
+        self, flat_model: FlatModel, communicator: Communicator, stats: TrainingStats, hooks: SessionHooks
     ) -> None:
         self.communicator = communicator
         self.mailbox = communicator.mailbox
         self.copier = SnapshotCopier(flat_model, communicator, stats)
-        self.time_slicer = MergeTimeBudget(stats.clock)
+        self.time_budget = MergeTimeBudget(stats.clock)
         self.round = 0
         self.finished = False
         self.run_end: RunEnded | None = None
         self._flat_model = flat_model
-        self._stats = stats
-        self._reporter = reporter
-        self._schedule = SyncSchedule(1, 1.0, None, 0.0)  # Replaced in `start_training`.
+        self.stats = stats
+        self._observer = hooks.observer
+        self._reporter = RoundReporter(stats, hooks.on_round)
+        self.schedule = SyncSchedule(1, 1.0, None, 0.0)  # Replaced in `start_training`.
         self._drain: UnsentProgressTracker | None = None
         self._merge_in_progress: Iterator[None] | None = None
-
-    @property
-    def in_final_round(self) -> bool:
-        """Whether the worker has sent its parameters for the run's final round and waits for their average."""
-        return self._schedule.in_final_round
 
     @property
     def drain_started(self) -> bool:
@@ -183,15 +176,15 @@ class ModelSync:
         config = self.communicator.status.config
         assert config is not None
         check_sync_overrides(self.communicator.method, overrides)
-        self._schedule = make_sync_schedule(
-            overrides, config.local_steps, config.sync_interval_s, config.overlap_steps, self._stats.clock()
+        self.schedule = make_sync_schedule(
+            overrides, config.local_steps, config.sync_interval_s, config.overlap_steps, self.stats.clock()
         )
-        if self._schedule.is_automatic:
+        if self.schedule.is_automatic:
             self.communicator.enable_prefetch(overrides.sync_interval_s)
 
     def stop_stepping(self) -> None:
         """Send parameters for every further round as soon as it opens, because the worker takes no more steps."""
-        self._schedule.drain()
+        self.schedule.drain()
         self.communicator.disable_prefetch()
 
     def start_drain(self, *, leave_when_drained: bool) -> None:
@@ -213,16 +206,10 @@ class ModelSync:
             self._flat_model.load_parameters(run_end.vector)
             self._flat_model.load_buffers(run_end.buffers)
 
-    def free_final_model(self) -> None:
-        """Free the host copy of the final global model. Call this only after the connection has closed."""
-        if self.run_end is not None and self.run_end.vector is not None:
-            self.run_end = self.mailbox.run_end = None
-            self.communicator.free_global_model()
-
     # --- Between two steps ----------------------------------------------------------------------------------
 
     def record_step(self) -> None:
-        self._schedule.on_step()
+        self.schedule.on_step()
         self.copier.on_step()
 
     def advance(self) -> tuple[TrainingAction, int]:
@@ -233,9 +220,9 @@ class ModelSync:
                 taken or the run has finished. It is WAIT if the caller must first wait until that counter increases.
         """
         mailbox = self.mailbox
-        schedule = self._schedule
-        clock = self._stats.clock
-        slice_s = self.time_slicer.budget_s(schedule)
+        schedule = self.schedule
+        clock = self.stats.clock
+        slice_s = self.time_budget.budget_s(schedule)
         # Allow one time slice per waiting update, so that merging keeps up with the rounds.
         backlog = len(mailbox.updates) + (self._merge_in_progress is not None)
         deadline_s = clock() + slice_s * max(1, backlog)
@@ -273,7 +260,7 @@ class ModelSync:
                     self._snapshot(pending)
                 case TrainingAction.WAIT:
                     return TrainingAction.WAIT, version
-        self.time_slicer.step_started_s = clock()
+        self.time_budget.step_started_s = clock()
         return TrainingAction.TRAIN, mailbox.version
 
     def continue_merge(self, deadline_s: float = math.inf) -> bool:
@@ -282,7 +269,7 @@ class ModelSync:
         merge, self._merge_in_progress = self._merge_in_progress, None
         if merge is None:
             return True
-        self.time_slicer.deadline_s = deadline_s
+        self.time_budget.deadline_s = deadline_s
         for _ in merge:
             self._merge_in_progress = merge
             return False
@@ -301,20 +288,20 @@ class ModelSync:
         with self.mailbox.condition:
             if self.mailbox.pending_round is pending:
                 self.mailbox.pending_round = None
-        self.copier.take_snapshot(pending, self._schedule)
-        self._reporter.record_snapshot(self._schedule.steps_since_merge)
-        self._schedule.on_snapshot(pending.announcement.plan)
+        self.copier.take_snapshot(pending, self.schedule)
+        self._reporter.record_snapshot(self.schedule.steps_since_merge)
+        self.schedule.on_snapshot(pending.announcement.plan)
         if self._drain is not None:
-            self._drain.on_snapshot(pending.announcement.indexer)
+            self._drain.in_flight = pending.announcement.indexer
 
     def _merge_next_update(self) -> Iterator[None]:
         """Apply the oldest queued update to the model. Yield whenever the training loop should take a step."""
-        clock = self._stats.clock
+        clock = self.stats.clock
         started_s = clock()
         with self.mailbox.condition:
             prepared = self.mailbox.updates.popleft()
         update = prepared.update
-        observer = self._reporter.hooks.observer
+        observer = self._observer
         if observer is not None:
             observer.before_merge(update)
         for _ in self._update_parameters(prepared):
@@ -329,7 +316,7 @@ class ModelSync:
             case ResetUpdate(buffers=buffers) if buffers is not None:
                 self._flat_model.load_buffers(buffers)
                 self.copier.discard_buffers()
-                self._stats.restart_progress()
+                self.stats.restart_progress()
             case ResetUpdate():
                 log.info(
                     "worker %s was reset to the global model; its unsent progress was discarded to avoid counting it "
@@ -340,7 +327,7 @@ class ModelSync:
                 self._resolve_snapshot(round_number)
         if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
             self.copier.save_buffers()
-            self._flat_model.load_buffers(update.buffers, only_changed=True)
+            self._flat_model.buffers.load(update.buffers, only_changed=True)
         if observer is not None:
             observer.after_merge(update)
         if isinstance(update, AggregateUpdate):
@@ -362,7 +349,7 @@ class ModelSync:
         yield from model.update_incrementally(
             prepared.selection,
             prepared.apply_to,
-            lambda: not overwrites and self.time_slicer.is_exhausted(),
+            lambda: not overwrites and self.time_budget.is_exhausted(),
             in_place=bool(prepared.encoded_terms),
         )
         if overwrites:
@@ -370,7 +357,7 @@ class ModelSync:
 
     def _resolve_snapshot(self, round_number: int, aggregate: AggregateUpdate | None = None) -> bool:
         """Record that all rounds up to `round_number` have ended. Return whether an upload awaited their result."""
-        was_in_flight = self._schedule.on_round_resolved(round_number, self._stats.clock())
+        was_in_flight = self.schedule.on_round_resolved(round_number, self.stats.clock())
         if was_in_flight and self._drain is not None:
             self._drain.on_snapshot_resolved(aggregate)
         return was_in_flight
@@ -380,10 +367,10 @@ class ModelSync:
         has_snapshot = aggregate.contributed and self._resolve_snapshot(aggregate.plan.round, aggregate)
         staged = prepared.staged_snapshot
         if staged is not None:
-            self._schedule.last_overlap_steps = self._stats.steps - staged.steps
+            self.schedule.last_overlap_steps = self.stats.steps - staged.steps
             self._reporter.record_staged_snapshot(staged)
-        overlap_steps = self._schedule.last_overlap_steps if has_snapshot else None
-        merge_s = self._stats.clock() - merge_started_s
+        overlap_steps = self.schedule.last_overlap_steps if has_snapshot else None
+        merge_s = self.stats.clock() - merge_started_s
         self._reporter.report(prepared, self.communicator.status, overlap_steps, merge_s)
 
 

@@ -16,7 +16,6 @@ class PickledSessionStub:
     """
 
     name: str
-    run_name: str
     steps: int
     round: int
     progress: float | None

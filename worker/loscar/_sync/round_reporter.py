@@ -1,11 +1,11 @@
-"""Calls the user's callbacks after each merged round. Runs in the training thread."""
+"""Calls the user's callback after each merged round. Runs in the training thread."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from loscar._sync.status import WorkerStatus
+from loscar._sync.status import EngineStatus
 from loscar._sync.thread_mailbox import PreparedUpdate, StagedSnapshot
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import SyncObserver
@@ -27,20 +27,11 @@ class SessionHooks:
 
 
 class RoundReporter:
-    """Reports each merged round to the user's callbacks, with the timing of its upload and its merge.
+    """Reports each merged round to the user's callback, with the timing of its upload and its merge."""
 
-    Args:
-        stats: The worker's step count, run time and waits.
-        hooks: The callbacks to call.
-        server_index: Index of the model shard whose rounds are reported.
-        reports_waits: Whether the records include the training thread's waits. Only one reporter of a session may.
-    """
-
-    def __init__(self, stats: TrainingStats, hooks: SessionHooks, server_index: int, *, reports_waits: bool) -> None:
-        self.hooks = hooks
+    def __init__(self, stats: TrainingStats, on_round: Callable[[RoundRecord], None] | None) -> None:
         self._stats = stats
-        self._server_index = server_index
-        self._reports_waits = reports_waits
+        self._on_round = on_round
         self._snapshot_s: float | None = None
         self._local_steps = 0
         self._steps_at_staged_snapshot = 0
@@ -56,8 +47,8 @@ class RoundReporter:
         self._local_steps = max(0, staged.steps - self._steps_at_staged_snapshot)
         self._steps_at_staged_snapshot = staged.steps
 
-    def report(self, merged: PreparedUpdate, status: WorkerStatus, overlap_steps: int | None, merge_s: float) -> None:
-        """Call the user's callbacks for a round whose average was just merged into the model.
+    def report(self, merged: PreparedUpdate, status: EngineStatus, overlap_steps: int | None, merge_s: float) -> None:
+        """Call the user's callback for a round whose average was just merged into the model.
 
         Args:
             merged: The round's update.
@@ -69,8 +60,8 @@ class RoundReporter:
         assert isinstance(aggregate, AggregateUpdate)
         plan = aggregate.plan
         stats = self._stats
-        waits = stats.pop_waits() if self._reports_waits else ()
-        if self.hooks.on_round is not None:
+        waits = stats.pop_waits()
+        if self._on_round is not None:
             has_snapshot = overlap_steps is not None
             record = RoundRecord(
                 round=plan.round,
@@ -88,6 +79,5 @@ class RoundReporter:
                 bytes_up=status.traffic.bytes_up,
                 bytes_down=status.traffic.bytes_down,
                 distance=merged.distance,
-                shard=self._server_index,
             )
-            self.hooks.on_round(record)
+            self._on_round(record)

@@ -135,7 +135,7 @@ class SnapshotPrefetcher:
         if selection is None:
             if not plan.equals_except_round(next(iter(self._selections), plan)):
                 self._selections = {}  # The density or wire dtype has changed, so the cached selections are obsolete.
-            config = self._engine.config
+            config = self._engine.run.config
             assert config is not None
             if indices is None:
                 indices = plan.indexer(config.seed, self._num_parameters)

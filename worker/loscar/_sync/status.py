@@ -1,9 +1,11 @@
-"""The immutable view of the protocol state that the I/O thread publishes for the training thread."""
+"""Immutable views of a worker's state: `EngineStatus` crosses threads, and `SessionStatus` is for the user."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
+from loscar_core.methods import Method
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Welcome
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
@@ -28,11 +30,10 @@ class TrafficCounters(NamedTuple):
     deferred: int
 
 
-class WorkerStatus(NamedTuple):
-    """The state of a worker's protocol engine at one moment. Any thread may read it.
+class EngineStatus(NamedTuple):
+    """The state of a worker's protocol engine at one moment, as the I/O thread publishes it. Any thread may read it.
 
     Attributes:
-        name: Name of the worker.
         incarnation: Identifier of this worker process, 16 bytes.
         run_id: Identifier of the run, 16 bytes. Empty until the worker knows which run it joins.
         slot: Index that the server assigned to the worker, or -1 before the first welcome message.
@@ -44,7 +45,6 @@ class WorkerStatus(NamedTuple):
         elapsed_s: Run time at which the latest round opened. Negative before the run starts.
         global_steps: Largest step count of any worker, as last reported by the server.
         pending_workers: Number of workers that the start or the end of the run still waits for.
-        traffic: Byte and contribution counters.
     """
 
     name: str
@@ -62,6 +62,10 @@ class WorkerStatus(NamedTuple):
     traffic: TrafficCounters
 
     @property
+    def run_name(self) -> str:
+        return "" if self.config is None else self.config.name or self.run_id.hex()
+
+    @property
     def run_finished(self) -> bool:
         """Whether the server has announced the end of the run. The final model may still be downloading."""
         return self.plan is not None and self.plan.kind is RoundKind.END
@@ -69,3 +73,74 @@ class WorkerStatus(NamedTuple):
     def run_progress(self, elapsed_s: float, steps: int) -> float | None:
         """Return the completed fraction of the run at this run time and step count, or None if it has no set end."""
         return None if self.config is None else self.config.progress(self.last_round, elapsed_s, steps)
+
+
+@dataclass(frozen=True, slots=True)
+class SessionStatus:
+    """The state of a worker at one moment, as `Session.status` returns it.
+
+    Attributes:
+        name: Name of this worker, which is unique in the run.
+        slot: Index that the server assigned to this worker, from 0.
+        incarnation: Identifier of this worker's process, as 32 hexadecimal digits. It changes when a worker resumes.
+        run_name: The server's `--run-name`, or `run_id` if the run has no name.
+        run_id: Identifier of the run, as 32 hexadecimal digits.
+        end_marker: Hexadecimal ID that marks this run as completed. It changes if the run gets a higher limit or is
+            rolled back.
+        method: The training method that the server has chosen for the run.
+        splits_work: Whether the server assigns micro-batches, because it has `--steps` or `--split-work`.
+        joined_at_start: Whether this worker joined before the first round was committed.
+        draining: Whether the worker has called `Session.finish` and waits for the end of the run.
+        in_final_round: Whether the worker has sent its model for the run's final round and waits for the result.
+        finished: Whether the run has ended and the model holds its final values.
+        steps: Number of optimizer steps that this worker has taken, including those before it was resumed.
+        round: Number of the last round that was merged into the model, or 0 before the first merge.
+        position: Server term and round number of the last global update received. It may not be merged yet.
+        progress: Completed fraction of the run, from 0 to 1, or None if the run has no set end.
+        loss: Mean of the losses that were reported between two recent heartbeats, or None before the first of them.
+        elapsed_s: Seconds since the start of the run, including the time before this worker joined.
+        idle_s: Seconds for which the training thread has waited for the server.
+        idle_fraction: `idle_s` as a fraction of the time since `join`.
+        overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
+        bytes_up: Payload bytes of all model updates that this worker has sent.
+        bytes_down: Payload bytes of all averaged updates that this worker has received.
+        contributions: Number of model updates that this worker has "sent". Each of them is "included" in a round's
+            average, "deferred" to a later round, or still "outstanding".
+        connected: Whether the worker is connected to all of its servers. Training continues while it reconnects.
+        reconnects: Number of times that the worker has reconnected to a server.
+        rtt_s: Round-trip time of the last heartbeat in seconds, to the slowest server, or None before the first reply.
+
+    Example:
+        >>> session.step(train_step())
+        >>> status = session.status
+        >>> status.steps, list(status.contributions)
+        (1, ['sent', 'included', 'deferred', 'outstanding'])
+    """
+
+    name: str
+    slot: int
+    incarnation: str
+    run_name: str
+    run_id: str
+    end_marker: str
+    method: Method
+    splits_work: bool
+    joined_at_start: bool
+    draining: bool
+    in_final_round: bool
+    finished: bool
+    steps: int
+    round: int
+    position: Position
+    progress: float | None
+    loss: float | None
+    elapsed_s: float
+    idle_s: float
+    idle_fraction: float
+    overhead_s: float
+    bytes_up: int
+    bytes_down: int
+    contributions: dict[str, int]
+    connected: bool
+    reconnects: int
+    rtt_s: float | None

@@ -81,7 +81,7 @@ class StreamMonitor:
         """Take the stream's measurements. Call this before the engine discards the stream's state."""
         now = time.monotonic()
         age_s = now - self._opened_s
-        welcome = self._engine.welcome
+        welcome = self._engine.run.welcome
         heartbeat_s = DEFAULT_HEARTBEAT_S if welcome is None else welcome.heartbeat_s
         if now > self._last_message_s + SILENT_HEARTBEATS * heartbeat_s:
             self.on_silence()

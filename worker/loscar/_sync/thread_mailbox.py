@@ -206,18 +206,16 @@ class Mailbox:
             self.version += 1
             self.condition.notify_all()
 
+    def fail(self, error: BaseException) -> None:
+        """Report an error of the I/O side to the training thread. Only the first error is kept."""
+        with self.modify():
+            self.failure = self.failure or error
+
     @property
     def num_merged(self) -> int:
         """Number of updates that the training thread has removed from the queue."""
         with self.condition:
             return self.num_delivered - len(self.updates)
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no update, open round, error or other event is queued for the training thread."""
-        with self.condition:
-            has_work = self.updates or self.pending_round or self.run_end or self.failure
-            return not has_work and self.rejected_round is None
 
     def raise_if_failed(self) -> None:
         """Raise the error that stopped the I/O side, wrapped in SessionFailedError unless it is a LoscarError."""

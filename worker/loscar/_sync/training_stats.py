@@ -6,6 +6,7 @@ The training thread writes these values. The I/O thread reads them for its heart
 from __future__ import annotations
 
 import math
+import threading
 from collections import deque
 from collections.abc import Callable
 
@@ -13,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from loscar._sync.status import WorkerStatus
+from loscar._sync.status import EngineStatus
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.messages import WorkerReport
@@ -57,28 +58,31 @@ class LossMeter:
 class ProgressEstimator:
     """Estimates the completed fraction of the run, extrapolating the server's clock between two rounds."""
 
-    def __init__(self, get_status: Callable[[], WorkerStatus], clock: Callable[[], float]) -> None:
+    def __init__(self, get_status: Callable[[], EngineStatus], clock: Callable[[], float]) -> None:
         self._get_status = get_status
         self._clock = clock
+        self._lock = threading.Lock()  # A metrics thread may read the progress too.
         self._progress: float | None = None
         self._server_elapsed_s = math.nan
         self._seen_at_s = 0.0  # Local time at which `_server_elapsed_s` was first seen.
 
     def estimate(self, steps: int) -> float | None:
         """Return the completed fraction of the run, or None if it has no set end. It never decreases until `reset`."""
-        status = self._get_status()
-        if status.elapsed_s != self._server_elapsed_s:
-            self._server_elapsed_s = status.elapsed_s
-            self._seen_at_s = self._clock()
-        # The run's clock stops while there is no server, so do not extrapolate then.
-        extrapolated_s = 0.0 if status.plan is None else self._clock() - self._seen_at_s
-        progress = status.run_progress(status.elapsed_s + extrapolated_s, max(steps, status.global_steps))
-        if progress is not None:
-            self._progress = max(self._progress or 0.0, progress)
-        return self._progress
+        with self._lock:
+            status = self._get_status()
+            if status.elapsed_s != self._server_elapsed_s:
+                self._server_elapsed_s = status.elapsed_s
+                self._seen_at_s = self._clock()
+            # The run's clock stops while there is no server, so do not extrapolate then.
+            extrapolated_s = 0.0 if status.plan is None else self._clock() - self._seen_at_s
+            progress = status.run_progress(status.elapsed_s + extrapolated_s, max(steps, status.global_steps))
+            if progress is not None:
+                self._progress = max(self._progress or 0.0, progress)
+            return self._progress
 
     def reset(self) -> None:
-        self._progress = None
+        with self._lock:
+            self._progress = None
 
 
 def describe_device(device: torch.device) -> str:
@@ -118,7 +122,7 @@ class TrainingStats:
         self._waits: list[tuple[float, float]] = []
         self._last_wait_step = -1
 
-    def start_training(self, get_status: Callable[[], WorkerStatus]) -> None:
+    def start_training(self, get_status: Callable[[], EngineStatus]) -> None:
         """Start the timers. `get_status` must describe the server that decides when the run ends."""
         self._joined_s = max(0.0, get_status().elapsed_s)
         self._clock_at_run_start_s = self.clock() - self._joined_s
@@ -151,7 +155,7 @@ class TrainingStats:
 
     @property
     def progress(self) -> float | None:
-        """Completed fraction of the run, or None if the run has no set end. Only the training thread may read it."""
+        """Completed fraction of the run, or None if the run has no set end."""
         if self._progress is None:
             return 0.0
         return self._progress.estimate(self.steps) if self._ended_s is None else 1.0
@@ -176,15 +180,9 @@ class TrainingStats:
         waits, self._waits = tuple(self._waits), []
         return waits
 
-    def make_report(self, status: WorkerStatus, *, is_primary: bool = True) -> WorkerReport:
-        """Build the report for a heartbeat. Called on the I/O thread.
-
-        Args:
-            status: The protocol state for the server that receives the heartbeat.
-            is_primary: Whether that server decides when the run ends. No other server may learn that the worker has
-                finished, or it could end its part of the run too early.
-        """
-        if is_primary:
+    def make_report(self, status: EngineStatus, *, collect_losses: bool = True) -> WorkerReport:
+        """Build the report for a heartbeat on the I/O thread. Without `collect_losses`, it repeats the last mean."""
+        if collect_losses:
             self.losses.collect()
         traffic = status.traffic
         return WorkerReport(
@@ -197,8 +195,8 @@ class TrainingStats:
             traffic.deferred,
             traffic.bytes_up,
             traffic.bytes_down,
-            done=self.draining and is_primary,
+            done=self.draining,
             overhead_s=self.overhead_s,
             device=self.device,
-            batch_fingerprint=self.batch_fingerprint if is_primary else 0,
+            batch_fingerprint=self.batch_fingerprint,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 
-from loscar._sync.shards import ShardedClient
+from loscar._sync.server_group import ServerGroup
 
 log = logging.getLogger("loscar.worker")
 
@@ -17,8 +17,9 @@ MIN_REPORTED_QUEUE_BYTES = 100_000
 class WaitLogger:
     """Logs the reason for a long wait, first after `INITIAL_LOG_INTERVAL_S` and then at growing intervals."""
 
-    def __init__(self, client: ShardedClient) -> None:
-        self._client = client
+    def __init__(self, servers: ServerGroup) -> None:
+        self._servers = servers
+        self._communicator = servers.primary.communicator
         self._started_s = time.monotonic()
         self._due_s = INITIAL_LOG_INTERVAL_S
 
@@ -30,38 +31,41 @@ class WaitLogger:
         self._due_s += min(self._due_s, MAX_LOG_INTERVAL_S)
         # Without a logging configuration, Python shows only warnings.
         level = logging.INFO if log.isEnabledFor(logging.INFO) else logging.WARNING
-        log.log(level, "%s has waited for %.0f s for %s", self._client.name, waited_s, self._describe_wait())
+        log.log(
+            level, "%s has waited for %.0f s for %s", self._communicator.status.name, waited_s, self._describe_wait()
+        )
 
     def _describe_wait(self) -> str:
-        client = self._client
-        status = client.status
-        connection = client.primary_runner.connection
+        stats = self._servers.stats
+        in_final_round = self._servers.in_final_round
+        status = self._communicator.status
+        connection = self._servers.primary_connection
         if not connection.connected:
             return "a server"
         pending_label = "workers missing"
-        if not client.started:
+        if not stats.started:
             event = "the run's start"
-        elif client.in_final_round:
+        elif in_final_round:
             event = "the final round"
         elif status.run_finished:
             return f"the run's last model ({connection.download_progress:.0%} received)"
-        elif client.draining:
+        elif stats.draining:
             event = "the run's end"
             pending_label = "workers still training"
         else:
             return "rounds that include its last progress"
         details = []
-        if client.draining and not client.in_final_round and status.config is not None:
+        if stats.draining and not in_final_round and status.config is not None:
             if status.config.rounds is not None:
                 details.append(f"round {status.position.round} of {status.config.rounds}")
             if status.config.duration_s is not None:
-                details.append(f"{max(0.0, status.config.duration_s - client.elapsed_s):.0f} s left")
+                details.append(f"{max(0.0, status.config.duration_s - stats.elapsed_s):.0f} s left")
         elif connection.queued_bytes > MIN_REPORTED_QUEUE_BYTES:
             details.append(f"{connection.queued_bytes / 1e6:.1f} MB still to be sent")
         elif connection.download_progress:
             details.append(f"{connection.download_progress:.0%} received")
         if status.pending_workers:
             details.append(f"{pending_label}: {status.pending_workers}")
-        if client.draining and not client.in_final_round and client.progress is None:
+        if stats.draining and not in_final_round and stats.progress is None:
             details.append("`loscar stop` ends it now")  # Without a limit, workers that train a task never finish.
         return f"{event} ({', '.join(details)})" if details else event

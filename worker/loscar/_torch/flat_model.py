@@ -40,7 +40,7 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
-from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
 from loscar_proto.system.memory import release_freed_memory
@@ -92,7 +92,9 @@ class FlatModel:
 
     Attributes:
         layout: Names, shapes and dtypes of the tensors.
-        total_parameters: Number of coordinates of the entire module, even in a view from `shard_view`.
+        total_parameters: Number of coordinates of the entire module, even in a view from `range_view`.
+        parameters: The trainable parameters.
+        buffers: The synchronized buffers.
         change_detector: Detects parameters that are trained but not averaged.
         shadow_weights: The optimizers' copies of the parameters.
         constraints: The constraints that the training loop enforces on the weights.
@@ -122,31 +124,26 @@ class FlatModel:
                 )
         self.total_parameters = sum(p.numel() for _, p in named)
         self._names = [name for name, _ in named]
-        self._parameters = [parameter for _, parameter in named]
+        self.parameters = [parameter for _, parameter in named]
         buffers, self._frozen = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
-        self._buffer_sync = BufferSync(buffers)
+        self.buffers = BufferSync(buffers)
         self.layout = Layout(
             with_aliases(module, (make_tensor_spec(unwrapped_name(module, n), p) for n, p in named)),
             with_aliases(module, (ref.spec for ref in buffers)),
             fingerprint_tensors(self._frozen),
             metadata,
         )
-        self._shard_start = 0
-        self._storage_map = _move_to_storages(self._parameters)
-        self.shadow_weights = ShadowWeights(self._parameters, self.storage_offsets)
-        self.constraints = WeightConstraints(self._parameters, self.shadow_weights.trains_model)
-        self._shard_views: list[FlatModel] = []
+        self._first_coordinate = 0
+        self._storage_map = _move_to_storages(self.parameters)
+        self.shadow_weights = ShadowWeights(self.parameters, self._storage_map.storage_offsets)
+        self.constraints = WeightConstraints(self.parameters, self.shadow_weights.trains_model)
+        self._views: list[FlatModel] = []
         self.change_detector = ModelChangeDetector(module, dict(named))
 
     @property
     def storages(self) -> tuple[Tensor, ...]:
         """The flat parameter tensors: one per device and dtype, or one per parameter after `unflatten`."""
         return self._storage_map.storages
-
-    @property
-    def storage_offsets(self) -> tuple[tuple[int, int], ...]:
-        """For each parameter, the index of the flat tensor that holds it and its offset in that tensor."""
-        return self._storage_map.storage_offsets
 
     @property
     def versions(self) -> list[int]:
@@ -162,21 +159,20 @@ class FlatModel:
         self.shadow_weights.close()
         with suppress(ModelChangedError, RuntimeError):
             self.reattach_parameters()
-            storage_map = _move_to_storages(self._parameters, separate=True)
-            for view in (self, *self._shard_views):
+            storage_map = _move_to_storages(self.parameters, separate=True)
+            for view in (self, *self._views):
                 view._storage_map = storage_map
 
-    def shard_view(self, shard: Shard) -> FlatModel:
-        """Return a view of the coordinates that one server averages, renumbered from 0. The buffers belong to shard 0.
+    def range_view(self, start: int, layout: Layout) -> FlatModel:
+        """Return a view of the coordinates from `start` on that `layout` describes, renumbered from 0.
 
-        Raises:
-            ConfigError: If there are fewer coordinates than shards.
+        The view has the model's buffers if `layout` lists any.
         """
         view = copy(self)  # The shallow copy shares the storages.
-        self._shard_views.append(view)
-        view.layout = shard.slice_layout(self.layout)
-        view._shard_start, _ = shard.coordinate_range(self.layout.num_parameters)
-        view._buffer_sync = self._buffer_sync if shard.index == 0 else BufferSync()
+        self._views.append(view)
+        view.layout = layout
+        view._first_coordinate = start
+        view.buffers = self.buffers if layout.buffers else BufferSync()
         return view
 
     def reattach_parameters(self) -> None:
@@ -185,9 +181,9 @@ class FlatModel:
         Raises:
             ModelChangedError: If a parameter has changed its size, dtype or device, as by `.to()` or `.half()`.
         """
-        for index, (p, (pointer, size)) in enumerate(zip(self._parameters, self._storage_map.pointers, strict=True)):
+        for index, (p, (pointer, size)) in enumerate(zip(self.parameters, self._storage_map.pointers, strict=True)):
             if (p.data_ptr() != pointer or p.numel() != size) and size:
-                storage_index, start = self.storage_offsets[index]
+                storage_index, start = self._storage_map.storage_offsets[index]
                 storage = self.storages[storage_index]
                 if (p.numel(), p.dtype, p.device) != (size, storage.dtype, storage.device):
                     raise ModelChangedError(
@@ -202,7 +198,7 @@ class FlatModel:
         """
         self.change_detector.disable()
         for p, spec, (storage_index, start) in zip(
-            self._parameters, self.layout.parameters, self.storage_offsets, strict=True
+            self.parameters, self.layout.parameters, self._storage_map.storage_offsets, strict=True
         ):
             storage = self.storages[storage_index]
             if (p.shape, p.dtype, p.device) != (spec.shape, storage.dtype, storage.device):
@@ -218,8 +214,8 @@ class FlatModel:
         """
         selected = slice(0, self.layout.num_parameters) if indices is None else indices
         coordinates = range(selected.start, selected.stop) if isinstance(selected, slice) else selected
-        if self._shard_start:
-            offset = self._shard_start
+        if self._first_coordinate:
+            offset = self._first_coordinate
             if isinstance(coordinates, range):
                 coordinates = range(offset + coordinates.start, offset + coordinates.stop)
             else:
@@ -380,6 +376,10 @@ class FlatModel:
             copy.values()  # Lets the next chunk reuse the pinned memory, which PyTorch never releases.
         return copy.values()
 
+    def read_values(self) -> Floats:
+        """Return the parameters followed by the buffers, as a new float32 array."""
+        return np.concatenate([self.read_parameters(), self.read_buffers()])
+
     def checksum_parameters(self) -> int:
         """Return the CRC-32 of the result of `read_parameters`, without a copy of the model."""
         size, block_size = self.layout.num_parameters, self._sizes.gather_block_size
@@ -417,7 +417,7 @@ class FlatModel:
         if vector is None:
             return changed
         start = 0
-        for tensor in self._parameters:
+        for tensor in self.parameters:
             values = torch.from_numpy(vector[start : start + tensor.numel()]).view(tensor.shape)
             start += tensor.numel()
             # Use chunks to limit the memory for dtype conversion. On a GPU, each chunk would synchronize.
@@ -437,7 +437,7 @@ class FlatModel:
         self.shadow_weights.find_shadow_weights(self.storages)
         tensors = [*self.storages, *self.shadow_weights.tensors]
         backups = [tensor.to("cpu", copy=True) for tensor in tensors]  # A second model may not fit on the GPU.
-        restore_buffers = self._buffer_sync.back_up()
+        restore_buffers = self.buffers.back_up()
         try:
             self.load_parameters(vector)
             self.load_buffers(buffers)
@@ -456,23 +456,13 @@ class FlatModel:
 
     def copy_buffers(self) -> HostCopy:
         """Start copying all synchronized buffers to the host, without waiting for a GPU."""
-        copy = HostCopy(self._buffer_sync.size, ArrayPool())
-        self._buffer_sync.copy_to(copy.add)
+        copy = HostCopy(self.buffers.size, ArrayPool())
+        self.buffers.copy_to(copy.add)
         return copy
 
-    def load_buffers(self, values: Floats, *, global_values: Floats | None = None, only_changed: bool = False) -> None:
-        """Overwrite the synchronized buffers with the flat float32 vector `values`.
-
-        Args:
-            values: The new values.
-            global_values: The global model's buffers, if `values` are local values that differ from them.
-            only_changed: Skip the buffers whose global value is the same as at the last call.
-        """
-        self._buffer_sync.load(values, global_values=global_values, only_changed=only_changed)
-
-    def broadcast_buffers(self, broadcast: Callable[[Tensor], None]) -> None:
-        """Pass the buffers as flat tensors to `broadcast`, which overwrites them in place, and store the results."""
-        self._buffer_sync.broadcast(broadcast)
+    def load_buffers(self, values: Floats) -> None:
+        """Overwrite the synchronized buffers with the flat float32 vector `values`."""
+        self.buffers.load(values)
 
     def fingerprint_frozen_tensors(self) -> tuple[TensorSpec, ...]:
         """Describe the frozen tensors, recomputing the numeric summary of any that changed after joining."""

@@ -154,7 +154,7 @@ class LoscarCallback(Callback):
     def _can_save(self) -> bool:
         """Whether there is a session state to save. A finished session and a closed multi-rank session have none."""
         session = self.session
-        return not (session is None or session.finished or (session._ranks is not None and session.closed))
+        return not (session is None or session.finished or (session.internals.ranks is not None and session.closed))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the session's state for Lightning's checkpoint, or an empty dict if there is none."""

@@ -16,9 +16,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
-from loscar._sync.shards import ShardedSync
 from loscar._torch.module_wrappers import iter_wrapped_modules
-from loscar.session import Session
+from loscar.session import Session, SessionStatus
 from loscar_core.errors import ConfigError, InterruptedRunError, RejectedError, ServerLostError
 from loscar_core.methods.mixvr import MixVr
 
@@ -76,7 +75,7 @@ class MixVR(torch.optim.Optimizer):
         super().__init__(self._parameters, {"lr": lr, "t": 1, "steps_left": 0})
         self._method = method or MixVr()
         self._minibatch = minibatch
-        self._round: int | None = None  # The round of the last synchronization.
+        self._round: int | None = None
         # DDP reduces only the gradients of `backward`, and would wait for them after `autograd.grad`.
         self._no_sync = next(
             (m.no_sync for m in iter_wrapped_modules(model) if isinstance(m, DistributedDataParallel)), nullcontext
@@ -173,7 +172,9 @@ class MixVR(torch.optim.Optimizer):
             ConfigError: If the run's method is not mixvr.
             NonFiniteError: If w or d is not finite.
         """
-        vector = self.prepare_sync(session)
+        if session.internals.ranks is not None:
+            self._average_over_ranks = session.internals.ranks.average
+        vector = self.prepare_sync(session.status)
         if vector is None:
             return
         try:
@@ -183,22 +184,20 @@ class MixVR(torch.optim.Optimizer):
         except (InterruptedRunError, ServerLostError) as error:  # The next `session.step` raises this error.
             log.debug("%s: %s", session.name, error)
 
-    def prepare_sync(self, session: Session | ShardedSync) -> Tensor | None:
+    def prepare_sync(self, status: SessionStatus) -> Tensor | None:
         """After a new round, update the gradient estimate d and return the vector to average. Otherwise return None.
 
         The vector is the weights w followed by d: float32 of shape (2 * num_parameters,).
         """
-        if session.round == self._round:
+        if status.round == self._round:
             return None
         is_first_sync = self._round is None
-        self._round = session.round
-        if isinstance(session, Session):  # A simulated worker has a single rank.
-            self._average_over_ranks = session._average_over_ranks
+        self._round = status.round
         group = self.param_groups[0]
         if is_first_sync:
-            if not isinstance(session.method, MixVr):
-                raise ConfigError(f"the run's method is {session.method.name}, not mixvr")
-            self._method = session.method
+            if not isinstance(status.method, MixVr):
+                raise ConfigError(f"the run's method is {status.method.name}, not mixvr")
+            self._method = status.method
         if is_first_sync and group["t"] == 1:  # not resumed from a saved state
             for x, state in self._parameter_states():
                 state["w"].copy_(x.detach())
@@ -206,10 +205,10 @@ class MixVR(torch.optim.Optimizer):
         if not is_first_sync or group["t"] == 1:
             self._update_estimator([self._minibatch() for _ in range(self._method.averaging_batches)])
         # Each round advances t by the local steps plus one, even if this worker missed some steps.
-        rounds = session.position.round if is_first_sync else session.round
+        rounds = status.position.round if is_first_sync else status.round
         group["t"] = max(group["t"], 1 + rounds * (self._method.local_steps + 1))
         group["steps_left"] = self._method.local_steps
-        if is_first_sync and not session.joined_at_start:
+        if is_first_sync and not status.joined_at_start:
             return None
         return parameters_to_vector(self._averaged_tensors())
 

@@ -158,7 +158,7 @@ def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> Non
     new = run.crash(old)
     run.connect(new)
     run.drain()
-    assert new.engine.slot == 0
+    assert new.engine.membership.slot == 0
     new.step()
     new.take_snapshot()
     run.run_io_callbacks(new)
@@ -166,7 +166,7 @@ def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> Non
     run.run_io_callbacks(other)
     run.drain()
     assert run.machine.replica is not None
-    assert run.machine.replica.inclusion.entry_for(old.engine.incarnation).round == 1
+    assert run.machine.replica.inclusion.entry_for(old.engine.membership.incarnation).round == 1
     assert (new.engine.contribution_log.included, new.engine.contribution_log.deferred) == (0, 1)
     run.check()
 
@@ -188,7 +188,7 @@ def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
     run.deliver_up(taker)
     run.connect(mover)
     run.drain()
-    assert (taker.engine.slot, mover.engine.slot) == (0, 2)
+    assert (taker.engine.membership.slot, mover.engine.membership.slot) == (0, 2)
     other.take_snapshot()
     run.run_io_callbacks(other)
     run.drain()

@@ -79,9 +79,9 @@ def test_worker_rejects_messages_before_the_welcome() -> None:
 
 def test_worker_rejects_another_run_and_an_earlier_term() -> None:
     engine, _ = joined_worker()
-    welcome = engine.welcome
+    welcome = engine.run.welcome
     assert welcome is not None
-    engine.restrict_to_run(engine.run_id, engine.slot)
+    engine.restrict_to_run(engine.run.run_id, engine.membership.slot)
     with pytest.raises(ProtocolError, match="another run"):
         engine.on_message(replace(welcome, run_id=b"x" * 16))
     plan = engine.plan

@@ -1,0 +1,12 @@
+"""Lets a test inspect the protocol state machine of a session, which belongs to the I/O thread."""
+
+from __future__ import annotations
+
+from loscar import Session
+from loscar_core.worker.state_machine import WorkerStateMachine
+
+
+def engine_of(session: Session) -> WorkerStateMachine:
+    """Return the state machine for the session's first server."""
+    assert session.internals.servers is not None
+    return session.internals.servers.primary_connection.engine

@@ -1,0 +1,437 @@
+"""Presents the servers of a run as one. Runs in the training thread.
+
+A run usually has one server. A model can also be split into shards, each of which is an ordinary server for a range of
+the parameters, with its own rounds, `ModelSync` and `Connection`. Only this module relates them to each other. Shard 0
+is the *primary*: it assigns the worker's slot, splits the data, runs all-reduces, and decides when the run ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from loscar._sync.communicator import Communicator
+from loscar._sync.connection import Connection, ConnectionOptions
+from loscar._sync.event_loop import call_on_io_thread
+from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
+from loscar._sync.round_reporter import SessionHooks
+from loscar._sync.status import EngineStatus, SessionStatus
+from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
+from loscar._sync.training_stats import TrainingStats, describe_device
+from loscar._torch.flat_model import FlatModel
+from loscar.round_record import RoundRecord
+from loscar_core.array_pool import ArrayPool
+from loscar_core.errors import ConfigError, RunFinishedError
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.messages import LeaveReason, WorkerReport
+from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.worker.anchor import UnreadParameters
+from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_core.worker.sync_schedule import TrainingAction
+from loscar_proto.formats.checkpoint import decode_worker_state
+from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
+
+JOIN_POLL_INTERVAL_S = 0.1
+WELCOME_POLL_INTERVAL_S = 0.02
+
+PER_SHARD_SETTINGS = frozenset(("seed", "shard", "rounds", "duration_s", "max_steps", "generation", "generation_round"))
+"""Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
+ends the run."""
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """Who a worker is and which run it wants to join.
+
+    Attributes:
+        secret: 16 random bytes with which the worker proves its identity when it reconnects.
+        incarnation: Identifier of this worker process, derived from the secret.
+        slot: The requested index of the worker in the run, or None for any.
+        run_id: Identifier of the only run to join, or empty for any run.
+        seen_end_marker: Identifies a run that this worker has seen finish and must not join again, or is empty.
+    """
+
+    name: str
+    secret: bytes
+    incarnation: bytes
+    slot: int | None = None
+    run_id: bytes = b""
+    seen_end_marker: bytes = b""
+
+
+class ServerGroup:
+    """Synchronizes the complete model by driving one `ModelSync` per server. Only `connect` waits for a server.
+
+    Args:
+        flat_model: The complete model.
+        model_syncs: The synchronization with each server, in the order of the shards.
+        stats: The worker's counters and timers, which all `model_syncs` share.
+        connections: The connection to each server. The simulator has none, and delivers the messages itself.
+
+    Attributes:
+        finished: Whether the run has ended on all servers and the model has its final values.
+        stop_requested: Whether this worker has asked to end the run because it reached `max_steps`.
+    """
+
+    def __init__(
+        self,
+        flat_model: FlatModel,
+        model_syncs: Sequence[ModelSync],
+        stats: TrainingStats,
+        connections: Sequence[Connection] = (),
+    ) -> None:
+        self.flat_model = flat_model
+        self.model_syncs = model_syncs
+        self.primary, *self._secondaries = model_syncs
+        self.stats = stats
+        self.connections = connections
+        self.finished = False
+        self.stop_requested = False
+        self._joined_at_start = True
+        for sync in self._secondaries:  # Only the primary knows the run's limits.
+            sync.communicator.progress_source = self.primary.communicator
+
+    @property
+    def primary_connection(self) -> Connection:
+        return self.connections[0]
+
+    @property
+    def status(self) -> SessionStatus:
+        """The worker's current state, with the counters of all servers combined. Any thread may read it."""
+        communicator = self.primary.communicator
+        engine_status = communicator.status
+        config = engine_status.config
+        assert config is not None
+        stats = self.stats
+        traffic = [sync.communicator.status.traffic for sync in self.model_syncs]
+        sent = sum(counters.sent for counters in traffic)
+        included = sum(counters.included for counters in traffic)
+        deferred = sum(counters.deferred for counters in traffic)
+        outstanding = sent - included - deferred
+        measured_rtts_s = [connection.rtt_s for connection in self.connections if connection.rtt_s is not None]
+        return SessionStatus(
+            name=engine_status.name,
+            slot=engine_status.slot,
+            incarnation=engine_status.incarnation.hex(),
+            run_name=engine_status.run_name,
+            run_id=engine_status.run_id.hex(),
+            end_marker=config.end_marker(engine_status.run_id).hex(),
+            method=communicator.method,
+            splits_work=config.split_work,
+            joined_at_start=self._joined_at_start,
+            draining=stats.draining,
+            in_final_round=self.in_final_round,
+            finished=self.finished,
+            steps=stats.steps,
+            round=self.primary.round,
+            position=engine_status.position,
+            progress=stats.progress,
+            loss=stats.losses.mean,
+            elapsed_s=stats.elapsed_s,
+            idle_s=stats.idle_s,
+            idle_fraction=stats.idle_fraction,
+            overhead_s=stats.overhead_s,
+            bytes_up=sum(counters.bytes_up for counters in traffic),
+            bytes_down=sum(counters.bytes_down for counters in traffic),
+            contributions={"sent": sent, "included": included, "deferred": deferred, "outstanding": outstanding},
+            connected=all(connection.connected for connection in self.connections),
+            reconnects=sum(connection.reconnects for connection in self.connections),
+            rtt_s=max(measured_rtts_s, default=None),
+        )
+
+    @property
+    def in_final_round(self) -> bool:
+        return any(sync.schedule.in_final_round for sync in self.model_syncs)
+
+    @property
+    def drained(self) -> bool:
+        return all(sync.drained for sync in self.model_syncs)
+
+    @property
+    def is_fully_merged(self) -> bool:
+        return all(sync.is_fully_merged for sync in self.model_syncs)
+
+    # --- Joining and leaving --------------------------------------------------------------------------------
+
+    def connect(self, on_poll: Callable[[], None]) -> None:
+        """Connect to all servers, receive the initial model, and call `on_poll` periodically until the run starts.
+
+        Raises:
+            RunFinishedError: If the worker did not ask for a specific run, and the run had already finished.
+            ConfigError: If the servers' settings contradict each other.
+        """
+        mailboxes = [sync.mailbox for sync in self.model_syncs]
+        primary = self.primary.communicator
+
+        def wait_until(is_done: Callable[[], bool], poll_interval_s: float = JOIN_POLL_INTERVAL_S) -> None:
+            while True:
+                versions = [(mailbox, mailbox.version) for mailbox in mailboxes]  # Read first, to miss no change.
+                for mailbox in mailboxes:
+                    mailbox.raise_if_failed()
+                if is_done():
+                    return
+                wait_for_change(versions, poll_interval_s)
+                on_poll()
+
+        def follow_primary(connection: Connection) -> None:
+            connection.engine.restrict_to_run(primary.status.run_id, primary.status.slot)
+
+        is_resumed = primary.status.config is not None
+        accepts_any_run = not primary.status.run_id
+        for sync, connection in zip(self.model_syncs, self.connections, strict=True):
+            if sync is not self.primary:
+                wait_until(lambda: primary.status.welcome is not None, WELCOME_POLL_INTERVAL_S)
+                call_on_io_thread(partial(follow_primary, connection))
+            connection.start(sync.communicator.deliver_to_training_thread, sync.mailbox.fail)
+        if not is_resumed:
+            wait_until(lambda: all(mailbox.initialized for mailbox in mailboxes))
+        release_freed_memory()
+        for sync in self.model_syncs:
+            sync.communicator.send_ready_message()
+        wait_until(lambda: all(box.pending_round is not None or box.run_end is not None for box in mailboxes))
+        if accepts_any_run and self.primary.mailbox.run_end is not None:
+            _raise_if_joined_after_end(primary.status)
+        for sync in self._secondaries:
+            check_shard_configs_match(primary.status.config, sync.communicator.status.config)
+
+    def start_training(self, overrides: SyncScheduleOverrides) -> None:
+        """Start the timers and sync schedules. Raises ConfigError if the worker's settings do not fit the run."""
+        communicator = self.primary.communicator
+        self.stats.start_training(lambda: communicator.status)
+        self._joined_at_start = communicator.status.position.round == 0
+        for sync in self.model_syncs:
+            sync.start_training(overrides)
+
+    def set_addresses(self, addresses: Sequence[str]) -> None:
+        for connection, address in zip(self.connections, addresses, strict=True):
+            connection.address = address
+
+    def start_drain(self, *, leave_when_drained: bool) -> None:
+        """Stop training, and send the local training that has not been averaged yet over the following rounds."""
+        for sync in self.model_syncs:
+            # A shard that is drained first must stay in its rounds, or they would wait for this worker until it leaves.
+            sync.start_drain(leave_when_drained=leave_when_drained and not self._secondaries)
+
+    def disconnect(self, reason: LeaveReason, detail: str) -> None:
+        for connection in reversed(self.connections):  # The primary, which decides when the run ends, is left last.
+            # `Session.step` has already reported a failure of the I/O side. Closing must not hide that error.
+            with contextlib.suppress(Exception):
+                connection.close(reason, detail)
+
+    # --- Training -------------------------------------------------------------------------------------------
+
+    def record_step(self) -> None:
+        """Count an optimizer step, and ask the server to end the run once `max_steps` is reached."""
+        stats = self.stats
+        stats.steps += 1
+        for sync in self.model_syncs:
+            sync.record_step()
+        communicator = self.primary.communicator
+        config = communicator.status.config
+        max_steps = None if config is None else config.max_steps
+        if max_steps is not None and stats.steps >= max_steps and not self.stop_requested:
+            self.stop_requested = True
+            communicator.stop_run(f"{communicator.status.name} has taken {stats.steps} steps")
+
+    def advance(self) -> tuple[TrainingAction, MailboxVersions]:
+        """Merge received updates and copy out parameters for open rounds, as far as is due before the next step.
+
+        Returns:
+            TRAIN if the next step may be taken or the run has finished, and otherwise WAIT; and the versions to pass to
+                `wait_for_change` in that case.
+        """
+        primary = self.primary
+        action, version = primary.advance()
+        versions = [(primary.mailbox, version)]
+        for sync in self._secondaries:
+            if primary.finished:
+                sync.stop_stepping()
+            shard_action, version = sync.advance()
+            versions.append((sync.mailbox, version))
+            if shard_action is TrainingAction.WAIT:
+                action = TrainingAction.WAIT
+        if not primary.finished or self.finished:
+            return action, versions
+        unfinished = [sync for sync in self._secondaries if not sync.finished]
+        for sync in unfinished:  # Repeat the request, because a restarted server may have lost it.
+            sync.communicator.stop_run("the run is over at shard 0", relayed=True)
+        if unfinished:
+            return TrainingAction.WAIT, versions
+        for sync in self.model_syncs:
+            sync.load_final_model()
+        self.stats.end_training()
+        self.finished = True
+        return TrainingAction.TRAIN, versions
+
+    def disable_merge_time_budget(self) -> None:
+        """Complete every merge at once instead of spreading it over several steps."""
+        for sync in self.model_syncs:
+            sync.time_budget.enabled = False
+
+    # --- The global model and saved states ------------------------------------------------------------------
+
+    def copy_global_model(self) -> tuple[Floats, Floats]:
+        """Return copies of the global model's parameters and buffers, as flat float32 arrays."""
+        copies = [call_on_io_thread(sync.communicator.copy_global_model) for sync in self.model_syncs]
+        parameters, buffers = zip(*copies, strict=True)
+        return _concatenate(parameters), _concatenate(buffers)
+
+    def final_model(self) -> tuple[Floats, Floats] | None:
+        """Return the final global parameters and buffers, which must not be changed, or None if there are none."""
+        run_ends = [sync.run_end for sync in self.model_syncs]
+        vectors = [run_end.vector for run_end in run_ends if run_end is not None and run_end.vector is not None]
+        buffers = None if run_ends[0] is None else run_ends[0].buffers
+        if len(vectors) < len(run_ends) or buffers is None:
+            return None
+        return _concatenate(vectors), buffers
+
+    def free_final_model(self) -> None:
+        """Free the host copy of the final global model. Call this only after `disconnect`."""
+        for sync in self.model_syncs:
+            if sync.run_end is not None and sync.run_end.vector is not None:
+                sync.run_end = None
+                call_on_io_thread(sync.communicator.free_global_model)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Merge all waiting updates, and return the protocol state for all servers together with the local model."""
+        model = self.flat_model
+        model.synchronize_devices()
+        shards = []
+        for sync in self.model_syncs:
+            arrays = None
+            while arrays is None:  # Retry if an update arrived between the merge and the export.
+                arrays = call_on_io_thread(partial(sync.communicator.export_state, sync.merge_pending()))
+            shards.append({name: torch.from_numpy(array) for name, array in arrays.items()})
+        model.constraints.apply()
+        return {
+            "shards": shards,
+            "local_parameters": torch.from_numpy(model.read_parameters()),
+            "local_buffers": torch.from_numpy(model.read_buffers()),
+            "frozen": [list(spec.fingerprint) for spec in model.fingerprint_frozen_tensors()],
+            "steps": self.stats.steps,
+        }
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Restore a result of `state_dict`. Call this before `connect`."""
+        shards = state_dict["shards"]
+        num_servers = len(self.model_syncs)
+        if len(shards) != num_servers:
+            raise ConfigError(f"state_dict was saved with {len(shards)} shards, but the run has {num_servers}")
+        steps = self.stats.steps = state_dict["steps"]
+        global_buffers = []
+        for sync, tensors in zip(self.model_syncs, shards, strict=True):
+            saved = decode_worker_state({name: tensor.numpy() for name, tensor in tensors.items()}, TransferSizes())
+            global_buffers.append(saved.state.replica.buffers)
+            call_on_io_thread(partial(sync.communicator.import_state, saved, state_dict["frozen"], steps))
+        self.flat_model.load_parameters(state_dict["local_parameters"].numpy())
+        self.flat_model.buffers.load(state_dict["local_buffers"].numpy(), global_values=global_buffers[0])
+
+
+def make_server_group(
+    flat_model: FlatModel, request: JoinRequest, servers: Sequence[ConnectionOptions], hooks: SessionHooks
+) -> ServerGroup:
+    """Create the objects of both threads for each of the `servers`, which are in the order of the shards.
+
+    Raises:
+        ConfigError: If the model has fewer parameters than there are servers.
+    """
+    condition = threading.Condition()
+    stats = TrainingStats(time.perf_counter, describe_device(flat_model.storages[0].device))
+
+    def create_io_side(
+        shard: Shard, model: FlatModel, parameters: UnreadParameters, buffers: Floats
+    ) -> tuple[Connection, Communicator]:
+        engine = WorkerStateMachine(
+            request.name,
+            request.incarnation,
+            model.layout,
+            parameters,
+            buffers,
+            run_id=request.run_id,
+            slot=request.slot,
+            shard=shard,
+            secret=request.secret,
+            finished_run_marker=request.seen_end_marker,
+            array_pool=ArrayPool(allocate_in_temp_file_or_warn),
+        )
+        if shard.count > 1:  # No server may wait for this worker until all have accepted it.
+            engine.membership.delay_ready_message()
+        connection = Connection(
+            engine, servers[shard.index], lambda: make_shard_report(shard, stats, communicator.publish_status())
+        )
+        communicator = Communicator(
+            engine,
+            model,
+            connection.send,
+            connection.call_soon,
+            connection.call_later,
+            observer=hooks.observer,
+            condition=condition,
+        )
+        return connection, communicator
+
+    def report_round(index: int, record: RoundRecord) -> None:
+        if hooks.on_round is not None:
+            hooks.on_round(replace(record, shard=index))
+
+    connections = []
+    model_syncs = []
+    for index in range(len(servers)):
+        shard = Shard(index, len(servers))
+        start, _ = shard.coordinate_range(flat_model.layout.num_parameters)
+        model = flat_model.range_view(start, shard.slice_layout(flat_model.layout))
+        parameters = UnreadParameters(model.checksum_parameters(), model.read_parameters)
+        connection, communicator = call_on_io_thread(
+            partial(create_io_side, shard, model, parameters, model.read_buffers())
+        )
+        shard_hooks = hooks if index == 0 else replace(hooks, on_round=partial(report_round, index))
+        connections.append(connection)
+        model_syncs.append(ModelSync(model, communicator, stats, shard_hooks))
+    return ServerGroup(flat_model, model_syncs, stats, connections)
+
+
+def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus) -> WorkerReport:
+    """Build the report for a heartbeat to the server of `shard`. Called on the I/O thread."""
+    if shard.index == 0:
+        return stats.make_report(status)
+    # No other server may learn that the worker is done, or it could end its part of the run too early.
+    return replace(stats.make_report(status, collect_losses=False), done=False, batch_fingerprint=0)
+
+
+def check_shard_configs_match(primary: RunConfig | None, other: RunConfig | None) -> None:
+    """Raise ConfigError if the servers of two shards differ in a setting that must be equal."""
+    assert primary is not None
+    assert other is not None
+    for field in fields(RunConfig):
+        expected = getattr(primary, field.name)
+        actual = getattr(other, field.name)
+        if field.name not in PER_SHARD_SETTINGS and expected != actual:
+            name = field.name.removesuffix("_s").replace("_", " ")
+            raise ConfigError(
+                f"the servers of shards {primary.shard} and {other.shard} have different settings: "
+                f"{name} is {expected} and {actual}"
+            )
+
+
+def _raise_if_joined_after_end(status: EngineStatus) -> None:
+    """Raise RunFinishedError if the clock of an ended run has not advanced since the server accepted this worker."""
+    if status.welcome is not None and status.elapsed_s <= status.welcome.elapsed_s:
+        raise RunFinishedError(
+            f"run {status.run_name} has finished after {status.position.round} rounds; "
+            "its server only serves the final model"
+        )
+
+
+def _concatenate(arrays: Sequence[Floats]) -> Floats:
+    """Concatenate the arrays of all shards, without copying if there is only one."""
+    return arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
