@@ -7,7 +7,6 @@ depend only on the seed, not on the load of this machine.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import torch
 from benchmarks import _bench
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
+from loscar.tasks.base import Evaluation
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.merge import MergeKind
@@ -34,14 +34,12 @@ class Outcome:
     Attributes:
         result: The complete simulation result.
         loss: Test loss.
-        accuracy: Test accuracy.
-        train_loss: Training loss, or NaN if it was not requested.
+        accuracy: Test accuracy, if the task has one.
     """
 
     result: SimulationResult
     loss: float
-    accuracy: float
-    train_loss: float
+    accuracy: float | None
 
 
 def simulate(
@@ -56,18 +54,13 @@ def simulate(
     merge: str = "delay-corrected",
     selection: str = "random",
     partition: str = "iid",
-    step_s: Sequence[float] | None = None,
-    link: str = "none",
-    train_loss: bool = True,
-    wire_dtype: str = "float32",
-    eval_every: int = 0,
 ) -> Outcome:
     """Simulate a run without a final round, and evaluate the average of the local models."""
     config = RunConfig(
         seed=seed,
         density=density,
         selection=SelectionKind(selection),
-        wire_dtype=WireDtype(wire_dtype),
+        wire_dtype=WireDtype.FLOAT32,
         merge=MergeKind(merge),
         aggregation=Aggregation.MEAN,
         local_steps=local_steps,
@@ -75,12 +68,10 @@ def simulate(
         rounds=rounds,
         final_round=FinalRound.NONE,
     )
-    links = (LinkSpec.parse(link),) * workers
-    step_times = tuple(step_s or [1.0] * workers)
-    result = Simulation(
-        SimulationPlan(task, config, workers, links, step_times, partition, eval_every=eval_every)
-    ).run()
-    return Outcome(result, *average(task, result, train_loss))
+    links = (LinkSpec.parse("none"),) * workers
+    result = Simulation(SimulationPlan(task, config, workers, links, (1.0,) * workers, partition)).run()
+    test = evaluate_average(task, result)
+    return Outcome(result, test.loss, test.accuracy)
 
 
 def simulate_method(
@@ -111,21 +102,14 @@ def simulate_method(
     return Simulation(SimulationPlan(task, config, workers, links, (1e-3,) * workers, eval_every=eval_every)).run()
 
 
-def average(task: Task, result: SimulationResult, train_loss: bool = True) -> tuple[float, float, float]:
-    """Return the test loss, test accuracy and training loss of the average of the workers' models."""
+def evaluate_average(task: Task, result: SimulationResult) -> Evaluation:
+    """Return the test metrics of the average of the workers' models."""
     mean = np.mean([v.astype(np.float64) for v in result.per_worker.vectors], axis=0).astype(np.float32)
     model = task.make_model(0)
     view = FlatModel(model)
     view.load_parameters(mean[: view.layout.num_parameters])
     view.load_buffers(mean[view.layout.num_parameters :])
-    test = task.evaluate(model)
-    if not train_loss:
-        return test.loss, test.accuracy, float("nan")
-    test_data, task.test = task.test, task.train
-    try:
-        return test.loss, test.accuracy, task.evaluate(model).loss
-    finally:
-        task.test = test_data
+    return task.evaluate(model)
 
 
 def parser(doc: str | None, seeds: str) -> argparse.ArgumentParser:

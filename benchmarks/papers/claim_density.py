@@ -46,7 +46,6 @@ def main() -> int:
                 local_steps=LOCAL,
                 overlap_steps=OVERLAP,
                 seed=seed,
-                train_loss=False,
             )
             runs.append(
                 {

@@ -43,12 +43,12 @@ def train(task: Task, method: str, rounds: int, rate: float, seed: int) -> float
     budget = SAMPLES // (WORKERS * BATCH * rounds)
     if method == "local-sgd":
         result = _simulated.simulate_method(task, method, workers=WORKERS, rounds=rounds, seed=seed, local_steps=budget)
-        return _simulated.average(task, result, False)[1]
+        return _simulated.evaluate_average(task, result).accuracy
     if method.startswith("mixvr"):
         gamma = method.rpartition(" ")[2]
         text = f"mixvr:budget={budget},sync_fraction={SYNC_FRACTION},schedule=fixed,beta=0.1,gamma={gamma}"
         result = _simulated.simulate_method(task, text, workers=WORKERS, rounds=rounds, seed=seed)
-        return _simulated.average(task, result, False)[1]
+        return _simulated.evaluate_average(task, result).accuracy
     return minibatch(task, rounds, rate, seed, accelerated=method.startswith("accelerated"))
 
 

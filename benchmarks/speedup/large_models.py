@@ -96,6 +96,7 @@ def run_cell(cell: Cell, steps: int) -> dict[str, Any]:
         payload_scale=weight,
         eval_every=EVAL_EVERY,
     ).run()
+    assert result.global_model is not None
     model = task.make_model(config.seed)
     torch.nn.utils.vector_to_parameters(torch.from_numpy(result.global_model.parameters), model.parameters())
     curve = [(each.time, each.loss) for each in result.evaluations]
