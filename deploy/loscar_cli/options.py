@@ -408,6 +408,8 @@ def read_run_config(args: Namespace) -> RunConfig:
     values = read_dataclass_options(RunConfig, args)
     method = load_method(values["method"])
     shard = values["shard"]
+    if shard.count > 1 and (args.run_name is None or args.min_workers is None):
+        raise ConfigError("--shard needs --run-name and --min-workers, with the same values on all shards")
     values |= {"method": method.to_spec(), "seed": shard.derive_seed(values["seed"])}
     explicit = explicit_options(RunConfig, args)
     explicit_fields = {field.name for name, field, _ in iter_options(RunConfig) if name in explicit}

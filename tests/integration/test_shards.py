@@ -265,6 +265,17 @@ def test_restarted_worker_resumes_with_all_shards(processes: Processes) -> None:
 # --- Invalid input ------------------------------------------------------------------------------------------
 
 
+def test_stop_command_ends_the_run_on_all_shards(processes: Processes) -> None:
+    servers = start(processes, 2, workers=1)
+    trainer = Trainer(0)
+    with join_all(servers, {"w0": trainer})["w0"] as session:
+        stop = processes.loscar("stop", "--server", addresses(servers))
+        assert stop.wait() == 0, stop.err
+        finish(session, trainer)
+    assert status_of(servers[0].address).stop_reason == "loscar stop"
+    wait_until(lambda: status_of(servers[1].address).phase == "finished", "the second shard finishes")
+
+
 def test_servers_in_the_wrong_order_or_number_are_rejected(processes: Processes) -> None:
     servers = start(processes, 2, workers=1)
     model = Trainer(0).model

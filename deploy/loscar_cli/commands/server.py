@@ -82,8 +82,6 @@ def run(args: Namespace) -> int:
     )
     if server.resume and server.checkpoint_dir is None:
         raise ConfigError("--resume needs --checkpoint-dir: the directory to resume from")
-    if config.shard.count > 1 and (server.run_name is None or server.limits.min_workers is None):
-        raise ConfigError("--shard needs --run-name and --min-workers, with the same values on all shards")
     if (clock_problem := detect_wrong_clock()) is not None:
         log.warning("%s: join URLs will not expire, and certificates may be rejected", clock_problem)
     server = enable_join_urls(server, args.advertise, args.credentials_dir)

@@ -9,13 +9,13 @@ from loscar_cli.commands import silence_grpc_log
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("--server", metavar="HOST:PORT", help="server address; with shards, that of shard 0")
+    options.add_server_address(parser)
     options.add_client_security(parser)
 
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    from loscar_proto.rpc.address import parse_server
+    from loscar_proto.rpc.address import parse_servers
     from loscar_proto.rpc.admin_client import AdminClient
     from loscar_proto.system import event_loops
 
@@ -23,7 +23,7 @@ def run(args: Namespace) -> int:
         async with AdminClient(server, options.read_client_security(args)) as client:
             await client.stop("loscar stop")
 
-    server = parse_server(args.server, "--server")
+    server = parse_servers(args.server, "--server")[0]  # The first of a run's servers decides when it ends.
     event_loops.run(stop())
     print("the run will stop after the current round")
     return 0

@@ -5,16 +5,18 @@ from __future__ import annotations
 import errno
 import ipaddress
 import os
+import re
 import socket
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_proto.rpc.join_url import (
+    SCHEME,
     JoinUrl,
     is_join_url,
-    read_join_url,
 )
+from loscar_proto.system.files import read_user_text
 from loscar_proto.system.sockets import describe_os_error
 
 
@@ -64,7 +66,7 @@ def parse_servers(servers: str | None, option: str = "server") -> tuple[str, ...
     if not isinstance(servers, str):
         raise ConfigError(f"{option} must be a string, got {type(servers).__name__}")
     if servers.startswith("@"):
-        servers = read_join_url(Path(servers[1:]))
+        servers = _read_join_url(Path(servers[1:]))
     return tuple(_parse_server(server.strip(), option) for server in servers.split(";"))
 
 
@@ -74,6 +76,23 @@ def parse_server(server: str | None, option: str) -> str:
     if others:
         raise ConfigError(f"{option}: expected a single server")
     return first
+
+
+def _read_join_url(path: Path) -> str:
+    """Return the first join URL in a file, or the semicolon-separated URLs of a sharded run.
+
+    Surrounding text, such as the rest of the output of `loscar invite`, is ignored.
+
+    Raises:
+        ConfigError: The file cannot be read or contains no join URL.
+    """
+    try:
+        parsed = re.search(rf"{SCHEME}[^\s'\"]+", read_user_text(path))
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
+    if parsed is None:
+        raise ConfigError(f"{path}: the file contains no join URL")
+    return parsed[0]
 
 
 def _parse_server(text: str, option: str) -> str:

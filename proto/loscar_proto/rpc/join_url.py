@@ -20,7 +20,6 @@ from pathlib import Path
 
 from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
 from loscar_proto.system.atomic_files import append_lines, open_atomic, open_to_append, write_atomic
-from loscar_proto.system.files import read_user_text
 
 SCHEME = "loscar://"
 CERTIFICATE_HOSTNAME = "loscar"
@@ -63,23 +62,6 @@ class JoinUrl(str):
             error = ConfigError(f"the join URL is incomplete: copy it from {SCHEME} to its end, as it was printed")
             raise error.with_hint("`loscar invite` prints the join URL again on the server's machine")
         return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"])
-
-
-def read_join_url(path: Path) -> str:
-    """Return the first join URL in a file, or the semicolon-separated URLs of a sharded run.
-
-    Surrounding text, such as the rest of the output of `loscar invite`, is ignored.
-
-    Raises:
-        ConfigError: The file cannot be read or contains no join URL.
-    """
-    try:
-        parsed = re.search(rf"{SCHEME}[^\s'\"]+", read_user_text(path))
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
-    if parsed is None:
-        raise ConfigError(f"{path}: the file contains no join URL")
-    return parsed[0]
 
 
 def is_join_url(text: str) -> bool:
