@@ -17,8 +17,6 @@ class EmulatedMachines:
     """The emulated workers of a local or simulated run. Each tuple has one entry per worker.
 
     Attributes:
-        count: Number of workers.
-        links: Emulated network links to the server.
         slowdown: Factors, at least 1, by which the workers' steps are slowed down.
         devices: PyTorch device names, or "auto".
         batch_sizes: Samples per batch, or None to use the task's batch size.

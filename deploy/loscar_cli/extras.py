@@ -21,5 +21,4 @@ def require_package(package: str, extra: str, feature: str = "this command") -> 
 
 
 def require_torch() -> None:
-    """Raise ConfigError if PyTorch is not installed."""
     require_package("torch", "worker")

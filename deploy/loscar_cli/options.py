@@ -73,21 +73,12 @@ def parse_int(option: str, text: str, minimum: int = 0, maximum: int = _MAX_INT,
 
 
 def parse_float(option: str, text: str) -> float:
-    """Parse a finite number."""
     try:
         value = float(text)
     except ValueError:
         raise ConfigError(f"{option} must be a number, got {text!r}") from None
     if not math.isfinite(value):
         raise ConfigError(f"{option} must be a finite number, got {text!r}")
-    return value
-
-
-def parse_positive_float(option: str, text: str) -> float:
-    """Parse a finite number greater than 0."""
-    value = parse_float(option, text)
-    if value <= 0:
-        raise ConfigError(f"{option} must be greater than 0, got {text!r}")
     return value
 
 
@@ -342,7 +333,6 @@ def add_json_option(parser: ArgumentParser, text: str = "print the result as JSO
 
 
 def add_monitoring_options(parser: ArgumentParser) -> None:
-    """Declare `--metrics` and `--log-format`."""
     group = parser.add_argument_group("logging and metrics")
     group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port")
     text = "auto means text on a terminal and JSON lines otherwise (default: $LOSCAR_LOG_FORMAT, else auto)"
@@ -373,7 +363,6 @@ def add_emulated_worker_options(parser: ArgumentParser, *, eval_every: str | Non
 
 
 def add_tracker_options(parser: ArgumentParser) -> None:
-    """Declare `--report-to`, which selects experiment trackers."""
     parser.add_argument(
         "--report-to",
         choices=["tensorboard", "wandb"],

@@ -80,7 +80,7 @@ COMMAND_GROUPS = {
             arguments="--params N --step-time TIME [OPTIONS]",
         ),
         "doctor": Command(
-            "check the installation, GPU and connection",
+            "check the installation and the connection",
             main_options=("--join", "--listen", "--task", "--json"),
             examples=("loscar doctor --join loscar://...",),
         ),

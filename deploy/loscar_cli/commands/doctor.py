@@ -52,6 +52,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     silence_grpc_log()
     findings = []
+    exit_code = 0
     for name, check in select_checks(args):
         state, code = "ok", 0
         try:
@@ -60,12 +61,13 @@ def run(args: Namespace) -> int:
             state, text = "warning", str(warning)
         except LoscarError as error:
             state, text, code = "failed", f"{error}; {error.hint}", error.exit_code
+        exit_code = exit_code or code
         findings.append({"check": name, "state": state, "text": text, "exit_code": code})
         if not args.json:
             print(f"{state:<8} {name}: {text}")
     if args.json:
         print_json(findings)
-    return next((int(str(f["exit_code"])) for f in findings if f["exit_code"]), 0)
+    return exit_code
 
 
 def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:

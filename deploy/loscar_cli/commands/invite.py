@@ -35,13 +35,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     from loscar_cli.tls.join_urls import default_state_dir, format_join_help, load_join_url_issuer
 
+    expires = 0
     if args.expires is not None:
         require_plausible_clock("the join URL")
-    expires = (
-        0
-        if args.expires is None
-        else int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
-    )
+        expires = int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
     directory = args.directory or default_state_dir(DEFAULT_PORT)
     _wait_for_server(directory)
     issuer = load_join_url_issuer(directory)

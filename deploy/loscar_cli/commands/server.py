@@ -97,7 +97,7 @@ def run(args: Namespace) -> int:
             from loscar_server.metrics import ServerMetrics
 
             metrics = ServerMetrics()
-            endpoint.serve(metrics)
+            endpoint.registry.register(metrics)
 
         run_writer = None
         if args.resume and args.output is not None and RunDirectory.is_complete(args.output):

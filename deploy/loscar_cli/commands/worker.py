@@ -112,7 +112,7 @@ def run(args: Namespace) -> int:
             from loscar.metrics import WorkerMetrics
 
             metrics = WorkerMetrics()
-            endpoint.serve(metrics)
+            endpoint.registry.register(metrics)
             log.info("metrics at http://%s/metrics", endpoint.address)
         return run_worker(worker, metrics, on_join)
 

@@ -41,7 +41,6 @@ class StatusDisplay:
     """Displays the statuses of a run. To `show` successive statuses, use it as a context manager.
 
     Args:
-        stream: Output stream.
         quiet: If true, display nothing.
         verbose: If true, tables also show protocol details.
     """

@@ -17,7 +17,6 @@ from loscar_proto.rpc.address import format_address, make_listen_error, parse_ad
 if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIApplication, WSGIEnvironment
     from prometheus_client import CollectorRegistry
-    from prometheus_client.registry import Collector
 
 log = logging.getLogger("loscar")
 
@@ -33,17 +32,10 @@ class MetricsEndpoint:
     address: str
     registry: CollectorRegistry
 
-    def serve(self, collector: Collector) -> None:
-        """Add the metrics of `collector` to the endpoint."""
-        self.registry.register(collector)
-
 
 @contextlib.contextmanager
 def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None]:
     """Serve Prometheus metrics during the block and yield the endpoint, or yield None if `listen` is None.
-
-    Args:
-        listen: Address as HOST:PORT. Port 0 picks a free port.
 
     Raises:
         ConfigError: If prometheus_client is not installed.

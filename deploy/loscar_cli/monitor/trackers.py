@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from loscar_cli.extras import require_package
+from loscar_cli.monitor.status_text import mean_loss
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import RunStatus, numeric_fields
 
@@ -26,8 +27,6 @@ MIN_LOG_INTERVAL_FRACTION = 0.001
 
 
 class ExperimentTracker(Protocol):
-    """Interface of an experiment tracker."""
-
     def settings(self, values: Mapping[str, Any]) -> None:
         """Record the run's settings. This is called once, before any scalars."""
 
@@ -68,11 +67,7 @@ def open_trackers(names: Sequence[str], directory: Path, run: str) -> Experiment
 
 
 class ExperimentTrackerGroup:
-    """Sends a run's status, evaluations and result to several trackers, dropping any tracker that raises an error.
-
-    Args:
-        trackers: Trackers by name. May be empty.
-    """
+    """Sends a run's status, evaluations and result to several trackers, dropping any tracker that raises an error."""
 
     def __init__(self, trackers: Mapping[str, ExperimentTracker]) -> None:
         self._trackers = dict(trackers)
@@ -80,7 +75,6 @@ class ExperimentTrackerGroup:
         self._recorded_s = 0.0
 
     def settings(self, values: Mapping[str, Any]) -> None:
-        """Record the run's options."""
         self._call_all(lambda tracker: tracker.settings(values))
 
     def record(self, status: RunStatus) -> None:
@@ -103,9 +97,6 @@ class ExperimentTrackerGroup:
         self._call_all(lambda tracker: tracker.close())
         self._trackers.clear()
 
-    def __bool__(self) -> bool:
-        return bool(self._trackers)
-
     def _write(self, values: Mapping[str, float | None], round_: int) -> None:
         scalars = {name: float(value) for name, value in values.items() if value is not None}
         self._call_all(lambda tracker: tracker.scalars(scalars, round_))
@@ -123,8 +114,7 @@ def status_scalars(status: RunStatus) -> dict[str, float | None]:
     """Return the numeric fields of a status, named `run/FIELD`, `FIELD/WORKER` and `departures/REASON`."""
     workers = status.members
     scalars = {f"run/{name}": value for name, value in numeric_fields(status).items()}
-    losses = [w.loss for w in workers if w.loss is not None]
-    scalars |= {"run/workers": len(workers), "run/loss": sum(losses) / len(losses) if losses else None}
+    scalars |= {"run/workers": len(workers), "run/loss": mean_loss(status)}
     scalars |= {f"{field}/{w.name}": value for w in workers for field, value in numeric_fields(w).items()}
     return scalars | {f"departures/{reason}": count for reason, count in status.departure_counts.items()}
 
@@ -137,7 +127,8 @@ class TensorBoard:
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-        self._event, self._summary = Event, Summary
+        self._event = Event
+        self._summary = Summary
         self._file = EventFileWriter(str(directory / "tensorboard"))
 
     def settings(self, values: Mapping[str, Any]) -> None:
@@ -176,7 +167,7 @@ class WeightsAndBiases:
                 project=os.environ.get("WANDB_PROJECT") or "loscar",
                 name=os.environ.get("WANDB_NAME") or run,
                 dir=str(directory),
-                # By default it captures the terminal, and sends the command line, which may hold a token.
+                # By default it captures the terminal, and sends the command line, which may hold a join URL.
                 settings=wandb.Settings(console="off", x_disable_meta=True),
             )
         except wandb.Error as error:

@@ -25,7 +25,6 @@ def enable_join_urls(
     """Return `options` with join URLs and TLS enabled, if the server is remotely reachable and has no other security.
 
     Args:
-        options: Options of the server.
         advertised: Value of `--advertise`. If given, join URLs are enabled even on a loopback address.
         credentials_dir: Directory of the certificate. Defaults to the checkpoint directory, else `default_state_dir`.
 
@@ -54,9 +53,7 @@ def default_state_dir(port: int) -> Path:
 def load_join_url_issuer(directory: Path, *, make: bool = False) -> JoinUrlIssuer:
     """Return the join URL issuer of the server whose certificate is in `directory`.
 
-    Args:
-        directory: Directory with the certificate and its key.
-        make: If true, create the certificate if it does not exist.
+    With `make`, a missing certificate is created.
 
     Raises:
         ConfigError: If the certificate is missing or cannot be read or written.

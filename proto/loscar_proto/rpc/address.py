@@ -21,15 +21,7 @@ from loscar_proto.system.sockets import describe_os_error
 
 
 def parse_address(text: str, option: str) -> tuple[str, int]:
-    """Parse HOST:PORT or [IPV6]:PORT into a host and a port.
-
-    Args:
-        text: Address to parse.
-        option: Name of the option that supplied the address, for error messages.
-
-    Raises:
-        ConfigError: The address is malformed.
-    """
+    """Parse HOST:PORT or [IPV6]:PORT. Raises a `ConfigError` that names `option` if the address is malformed."""
     if "://" in text:
         raise ConfigError(f"{option} {text!r}: expected HOST:PORT without {text.partition('://')[0].strip()}://")
     if "," in text or ";" in text:

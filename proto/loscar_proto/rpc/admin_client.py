@@ -101,10 +101,7 @@ class AdminClient:
     """Makes administrative calls to one server, connecting on first use.
 
     Every call raises `ConnectError` if the server is unreachable, and otherwise any error that the server reports.
-
-    Args:
-        target: HOST:PORT or a `JoinUrl`.
-        security: Token and TLS settings.
+    The target is HOST:PORT or a `JoinUrl`.
     """
 
     def __init__(self, target: str, security: ClientSecurity) -> None:
@@ -161,7 +158,7 @@ class AdminClient:
                 now = time.monotonic()
                 received = download.received_bytes - old_bytes
                 if received:  # Silence does not suggest a small MTU here, since a large chunk has arrived before.
-                    cuts.add(StreamCut(now - started_s, received_bytes=received))
+                    cuts.append(StreamCut(now - started_s, received_bytes=received))
                 if advice is None and (advice := cuts.diagnose()) is not None:
                     log.warning("%s", advice)
                 if download.filled > old_filled:

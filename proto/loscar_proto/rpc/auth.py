@@ -11,10 +11,7 @@ from typing import Any
 
 from loscar_core.errors import AuthenticationError, ConfigError
 from loscar_proto.rpc.address import is_loopback, parse_address
-from loscar_proto.rpc.join_url import (
-    JoinUrl,
-    JoinUrlIssuer,
-)
+from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_proto.system.ca_store import read_system_cas
 
 SYSTEM_CA = Path("system")
@@ -111,6 +108,7 @@ def read_key_pair(key: Path, certificate: Path) -> tuple[bytes, bytes]:
     """
     pair = _read_file(key, "--tls-key"), _read_file(certificate, "--tls-cert")
     try:
+        # Without the empty password, OpenSSL would prompt for the password of an encrypted key.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
     except ssl.SSLError:
         text = f"--tls-cert {certificate} and --tls-key {key} are not a matching, unencrypted PEM pair"
@@ -148,7 +146,6 @@ async def check_token(metadata: Sequence[Any] | None, token: str | JoinUrlIssuer
     """Verify the bearer token in a call's metadata, in constant time.
 
     Args:
-        metadata: Key-value pairs of the call.
         token: Expected token, a verifier of the tokens in the run's join URLs, or None to accept any call.
 
     Raises:

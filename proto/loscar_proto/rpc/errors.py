@@ -122,11 +122,7 @@ def from_status(code: grpc.StatusCode, details: str | None, target: str | None =
 
     A status that does not come from a LOSCAR server becomes an `AuthenticationError` if the certificate is wrong, a
     `ProxyError` if something else answered, and a `ConnectError` otherwise. The last two are retriable.
-
-    Args:
-        code: Code of the status.
-        details: Text of the status.
-        target: Address that was called. If it is given, a failure to connect names the HTTP proxy that was used.
+    If `target`, the address that was called, is given, a failure to connect names the HTTP proxy that was used.
     """
     details = details or code.name.lower()
     name, _, text = details.partition(": ")

@@ -54,8 +54,7 @@ MAX_BURST_S = 0.25
 class TokenBucket:
     """Limits the average rate of the streams that share it. It serves them in the order of their charges.
 
-    Args:
-        bytes_per_s: The limit, or None for no limit.
+    A rate of None means no limit.
     """
 
     def __init__(self, bytes_per_s: float | None = None) -> None:
@@ -73,8 +72,7 @@ class TokenBucket:
 class BandwidthLimit:
     """The limit on all streams of a worker or a server, which applies to each direction separately.
 
-    Args:
-        bytes_per_s: The limit, or None for no limit.
+    A rate of None means no limit.
     """
 
     def __init__(self, bytes_per_s: float | None = None) -> None:
@@ -148,6 +146,11 @@ class SendWindow:
             self.size = max(self.size, min(estimate, WINDOW_GROWTH_FACTOR * message.bytes_in_flight))
 
 
+class _PendingReceipt(NamedTuple):
+    accepted_s: float  # The time from which the bandwidth limit lets the bytes be confirmed.
+    received_bytes: int
+
+
 class ReceiptSchedule:
     """Decides when a receiver confirms its messages. Delaying the receipts makes the sender keep to a bandwidth limit.
 
@@ -161,7 +164,7 @@ class ReceiptSchedule:
     def __init__(self, bucket: TokenBucket) -> None:
         self.received_bytes = 0
         self._bucket = bucket
-        self._pending: deque[tuple[float, int]] = deque()  # The time from which each byte count may be confirmed.
+        self._pending: deque[_PendingReceipt] = deque()
         self._scheduled_bytes = 0
         self._confirmed_bytes = 0
         self._last_increase = 0
@@ -172,7 +175,7 @@ class ReceiptSchedule:
         accepted_s = self._bucket.charge(size, now)
         if self.received_bytes >= self._scheduled_bytes + MIN_RECEIPT_BYTES:
             self._scheduled_bytes = self.received_bytes
-            self._pending.append((accepted_s, self.received_bytes))
+            self._pending.append(_PendingReceipt(accepted_s, self.received_bytes))
 
     @property
     def due_s(self) -> float:
@@ -181,7 +184,7 @@ class ReceiptSchedule:
             return math.inf
         # A sender whose window is still growing must not wait for the interval.
         is_accelerating = self._scheduled_bytes - self._confirmed_bytes >= 2 * self._last_increase
-        accepted_s = self._pending[0][0]
+        accepted_s = self._pending[0].accepted_s
         return accepted_s if is_accelerating else max(accepted_s, self._last_receipt_s + RECEIPT_INTERVAL_S)
 
     def pop_due(self, now: float) -> Receipt | None:
@@ -189,7 +192,7 @@ class ReceiptSchedule:
         if now < self.due_s:
             return None
         accepted_s, count = self._pending.popleft()
-        while self._pending and self._pending[0][0] <= now:
+        while self._pending and self._pending[0].accepted_s <= now:
             accepted_s, count = self._pending.popleft()
         self._last_increase = count - self._confirmed_bytes
         self._confirmed_bytes = count

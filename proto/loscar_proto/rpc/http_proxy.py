@@ -38,13 +38,7 @@ _REFUSALS = {
 
 @dataclass(frozen=True, slots=True)
 class HttpProxy:
-    """An HTTP proxy.
-
-    Attributes:
-        host: Name or IP address of the proxy.
-        port: TCP port of the proxy.
-        credentials: USER:PASSWORD for Basic authentication, or an empty string.
-    """
+    """An HTTP proxy. `credentials` is USER:PASSWORD for Basic authentication, or an empty string."""
 
     host: str
     port: int

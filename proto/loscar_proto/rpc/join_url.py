@@ -89,9 +89,6 @@ class JoinUrlIssuer:
 
     All state is in files, so `loscar invite` can issue and revoke URLs while the server is running.
 
-    Args:
-        directory: Directory with the files that the class constants name.
-
     Attributes:
         identity_path: Path of the PEM file with the server's certificate and key.
 
@@ -117,6 +114,7 @@ class JoinUrlIssuer:
         pem = self.identity_path.read_text(encoding="ascii")
         certificate, key_header, key = pem.partition("-----BEGIN PRIVATE KEY-----")
         self._fingerprint = compute_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
+        # Tokens are signed with a hash of the private key, so they stay valid as long as the certificate does.
         self._secret = hashlib.sha256((key_header + key).encode()).digest()
 
     def issue(self, name: str | None = None, expires_at: int = 0, *, may_stop: bool = False) -> str:
@@ -172,7 +170,6 @@ class JoinUrlIssuer:
         return name.isdigit() or self._read_issued().get(name, False)
 
     def read_revoked_names(self) -> list[str]:
-        """Return the names of all revoked join URLs."""
         file = self._directory / self.REVOKED_FILE
         return file.read_text(encoding="ascii").split() if file.exists() else []
 

@@ -12,7 +12,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import Receipt
@@ -66,7 +66,6 @@ class RateMeter:
         self._seconds = 0.0
 
     def record(self, size: int, seconds: float) -> None:
-        """Record that writing `size` bytes took `seconds`."""
         self._bytes += size
         self._seconds += seconds
         if self._seconds >= _RATE_WINDOW_S:
@@ -113,6 +112,11 @@ class LazyMessage:
         return self._size
 
 
+class _QueuedMessage(NamedTuple):
+    round: int | None
+    payload: bytes | LazyMessage
+
+
 class Outbox:
     """Queue of the encoded messages that one stream has yet to send.
 
@@ -125,6 +129,7 @@ class Outbox:
 
     Attributes:
         window: The bytes that were sent and confirmed. It limits them only after `use_receipts`.
+        receipts: The bytes that have arrived, and when to confirm them.
         batch_messages: Combines a message and its small successors into one. None, as on a worker, disables batching.
     """
 
@@ -132,14 +137,14 @@ class Outbox:
         self._clock = clock
         self._limit = limit or BandwidthLimit()
         self.window = SendWindow()
-        self._receipts = ReceiptSchedule(self._limit.incoming)
+        self.receipts = ReceiptSchedule(self._limit.incoming)
         self._encode_receipt: Callable[[Receipt], bytes] | None = None
         self._paced_until_s = -math.inf
         self._data_end = 0  # Number of bytes on the stream up to the end of the last message that was not urgent.
         self._window_blocked_s: float | None = None
         self._write_started_s: float | None = None
         self._urgent: deque[bytes] = deque()
-        self._data: deque[tuple[int | None, bytes | LazyMessage]] = deque()
+        self._data: deque[_QueuedMessage] = deque()
         self._wake = asyncio.Event()
         self.queued_bytes = 0
         self._writing_bytes = 0  # Portion of `queued_bytes` that the write in progress covers.
@@ -147,11 +152,6 @@ class Outbox:
         self.closing = False
         self.error: LoscarError | None = None
         self.batch_messages: Callable[[bytes, tuple[bytes, ...]], bytes] | None = None
-
-    @property
-    def received_bytes(self) -> int:
-        """Total size of the messages that have arrived on the stream."""
-        return self._receipts.received_bytes
 
     @property
     def stalled_since_s(self) -> float | None:
@@ -165,10 +165,10 @@ class Outbox:
 
     def on_received(self, size: int) -> None:
         """Record that a message of `size` bytes has arrived on the stream, so that a receipt confirms it."""
-        due_s = self._receipts.due_s
+        due_s = self.receipts.due_s
         if self._encode_receipt is not None:
-            self._receipts.on_received(size, time.monotonic())
-        if self._receipts.due_s < due_s:
+            self.receipts.on_received(size, time.monotonic())
+        if self.receipts.due_s < due_s:  # The writer may be sleeping until the previous due time.
             self._wake.set()
 
     def on_receipt(self, receipt: Receipt) -> bool:
@@ -190,7 +190,6 @@ class Outbox:
         """Queue a message. Does nothing if the outbox is closing.
 
         Args:
-            payload: Message to send.
             urgent: Whether to send it ahead of all messages that are not urgent.
             round_: Round that the message belongs to, so that `discard_through_round` can drop it.
         """
@@ -201,13 +200,13 @@ class Outbox:
                 self.queued_bytes -= len(self._urgent.popleft())
             self._urgent.append(payload)
         else:
-            self._data.append((round_, payload))
+            self._data.append(_QueuedMessage(round_, payload))
         self.queued_bytes += len(payload)
         self._wake.set()
 
     def discard_through_round(self, round_: float) -> None:
         """Drop the queued messages of all rounds up to `round_`, so that they do not delay the next round."""
-        kept = deque(item for item in self._data if item[0] is None or item[0] > round_)
+        kept = deque(item for item in self._data if item.round is None or item.round > round_)
         if len(kept) < len(self._data):
             self.queued_bytes -= sum(len(payload) for tag, payload in self._data if tag is not None and tag <= round_)
             self._data = kept
@@ -231,14 +230,14 @@ class Outbox:
         self._wake.set()
 
     def _next_payload(self) -> bytes:
-        queued = self._urgent.popleft() if self._urgent else self._data.popleft()[1]
+        queued = self._urgent.popleft() if self._urgent else self._data.popleft().payload
         self._writing_bytes = len(queued)
         payload = queued if isinstance(queued, bytes) else queued.encode()
         if self.batch_messages is None or not self._may_send_data():
             return payload
         batch = []
-        while self._data and isinstance(small := self._data[0][1], bytes) and len(small) <= MAX_BATCHED_MESSAGE_BYTES:
-            if self._writing_bytes + len(small) > MAX_BATCH_BYTES:
+        while self._data and isinstance(small := self._data[0].payload, bytes):
+            if len(small) > MAX_BATCHED_MESSAGE_BYTES or self._writing_bytes + len(small) > MAX_BATCH_BYTES:
                 break
             batch.append(small)
             self._data.popleft()
@@ -268,7 +267,7 @@ class Outbox:
         """
         held_back_s = 0.0  # How long the window or the limit has delayed the next data.
         while True:
-            if (receipt := self._receipts.pop_due(time.monotonic())) is not None:
+            if (receipt := self.receipts.pop_due(time.monotonic())) is not None:
                 assert self._encode_receipt is not None
                 on_written(await self._write(write, self._encode_receipt(receipt), is_data=False))
             elif self._urgent or (self._data and self._may_send_data()):
@@ -304,7 +303,7 @@ class Outbox:
         """Wait until there may be something to send, and return the seconds for which queued data was held back."""
         started_s = self._clock()
         has_data = bool(self._data)
-        wakeup_s = self._receipts.due_s
+        wakeup_s = self.receipts.due_s
         if has_data and self._is_window_full:
             self._window_blocked_s = started_s if self._window_blocked_s is None else self._window_blocked_s
         elif has_data:

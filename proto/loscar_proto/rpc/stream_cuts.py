@@ -53,21 +53,15 @@ class StreamCut:
     stalled: bool = False
 
 
-class CutHistory:
+class CutHistory(deque[StreamCut]):
     """The latest consecutive cuts of a client's streams."""
 
     def __init__(self) -> None:
-        self._cuts: deque[StreamCut] = deque(maxlen=NUM_SIMILAR_CUTS)
-
-    def add(self, cut: StreamCut) -> None:
-        self._cuts.append(cut)
-
-    def clear(self) -> None:
-        self._cuts.clear()
+        super().__init__(maxlen=NUM_SIMILAR_CUTS)
 
     def diagnose(self) -> str | None:
         """Return what the latest cuts have in common and what to change, or None if they show no pattern."""
-        cuts = list(self._cuts)
+        cuts = list(self)
         if sum(cut.stalled for cut in cuts[-NUM_SIMILAR_STALLS:]) == NUM_SIMILAR_STALLS:
             if not cuts[-1].received_bytes:
                 return f"connections open, but nothing arrives. Either {UPSTREAM_ADVICE}, or {MTU_ADVICE}"

@@ -26,7 +26,6 @@ def open_atomic(path: Path, *, mode: int = 0o666, temp_path: Path | None = None)
     directly.
 
     Args:
-        path: Final path of the file.
         mode: Permissions before the umask is applied. On Windows, the file inherits those of its directory.
         temp_path: Temporary path on the same file system. The default, PATH.part, is safe for one writer at a time.
 
@@ -89,11 +88,7 @@ def append_lines(file: FileIO, lines: str) -> None:
 
 
 class BestEffortWrites:
-    """A reusable context manager that suppresses disk errors from nonessential writes, and logs only the first.
-
-    Args:
-        description: Name of the file or data, for the log message.
-    """
+    """A reusable context manager that suppresses disk errors from nonessential writes, and logs only the first."""
 
     def __init__(self, description: str) -> None:
         self._description = description

@@ -23,7 +23,6 @@ def import_object(text: str, required_marker: str = "") -> object:
     Exceptions that the module raises during the import propagate.
 
     Args:
-        text: Name of the object.
         required_marker: If not empty, the module is imported only if its source contains this text.
 
     Raises:

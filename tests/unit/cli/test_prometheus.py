@@ -41,7 +41,7 @@ def served() -> Iterator[tuple[str, GaugeCollector]]:
     with open_metrics_endpoint("127.0.0.1:0") as endpoint:
         assert endpoint is not None
         collector = GaugeCollector()
-        endpoint.serve(collector)
+        endpoint.registry.register(collector)
         yield endpoint.address, collector
 
 
@@ -61,7 +61,7 @@ def test_endpoint_serves_process_and_collector_metrics(served: tuple[str, GaugeC
 def test_port_is_released_on_exit() -> None:
     with open_metrics_endpoint("127.0.0.1:0") as endpoint:
         assert endpoint is not None
-        endpoint.serve(GaugeCollector())
+        endpoint.registry.register(GaugeCollector())
         address = endpoint.address
     with open_metrics_endpoint(address) as again:  # This endpoint never serves a collector.
         assert again is not None
@@ -90,7 +90,7 @@ def test_endpoint_listens_on_ipv6() -> None:
         pytest.skip("IPv6 is not available")
     with open_metrics_endpoint("[::1]:0") as endpoint:
         assert endpoint is not None
-        endpoint.serve(GaugeCollector())
+        endpoint.registry.register(GaugeCollector())
         assert endpoint.address.startswith("[::1]:")
         assert scrape(endpoint.address).value("loscar_test_seconds") == 1.5
 

@@ -87,7 +87,7 @@ def test_streams_with_progress_reconnect_at_once_and_are_logged_rarely(caplog: p
 def test_diagnosis_names_only_the_setting_that_matches_the_cuts(cuts: list[StreamCut], advice: str | None) -> None:
     history = CutHistory()
     for cut in cuts:
-        history.add(cut)
+        history.append(cut)
     text = history.diagnose() or ""
     named = [each for each in (AGE_ADVICE, UPLOAD_ADVICE, DOWNLOAD_ADVICE, MTU_ADVICE) if each in text]
     assert named == ([] if advice is None else [advice])
@@ -132,5 +132,5 @@ def test_unanswered_large_hello_suggests_the_mtu_only_if_no_hello_has_ever_arriv
 def test_stalls_suggest_a_waiting_proxy_only_if_the_server_has_sent_nothing(received_bytes: int) -> None:
     history = CutHistory()
     for _ in range(2):
-        history.add(StreamCut(15.0, 5000, received_bytes=received_bytes, stalled=True))
+        history.append(StreamCut(15.0, 5000, received_bytes=received_bytes, stalled=True))
     assert (UPSTREAM_ADVICE in (history.diagnose() or "")) == (received_bytes == 0)

@@ -141,7 +141,7 @@ class RetryPolicy:
             self._cuts.clear()
             self._num_cuts = 0
             return None
-        self._cuts.add(cut)
+        self._cuts.append(cut)
         self._num_cuts += 1
         return self._cuts.diagnose()
 

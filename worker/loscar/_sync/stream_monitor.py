@@ -91,7 +91,7 @@ class StreamMonitor:
         lost_large_hello = is_channel_ready and self._fell_silent and window.sent_bytes > MIN_MTU_BYTES
         # If an earlier hello has arrived, the likelier cause is a stuck server behind a proxy.
         if self._accepted or (lost_large_hello and welcome is None):
-            self._cut = StreamCut(age_s, window.sent_bytes, window.acked_bytes, outbox.received_bytes)
+            self._cut = StreamCut(age_s, window.sent_bytes, window.acked_bytes, outbox.receipts.received_bytes)
 
     def outcome(self, cause: LoscarError) -> StreamOutcome:
         """Return what the attempt achieved, given the error that ended it."""

@@ -31,6 +31,7 @@ class Dashboard:
         security: Security settings of the gRPC server. The dashboard uses the same token and certificate.
 
     Attributes:
+        socket: The listening socket, which the creator must close.
         url: Address to open in a browser.
 
     Raises:
@@ -49,22 +50,16 @@ class Dashboard:
         self._serving: asyncio.Task[None] | None = None
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            self._socket = socket.create_server((host, port), family=family)
+            self.socket = socket.create_server((host, port), family=family)
         except OSError as error:
             raise make_listen_error(OPTION_FLAG, host, port, error) from None
-        address = advertised_addresses(format_address(host, self._socket.getsockname()[1]), None)
+        address = advertised_addresses(format_address(host, self.socket.getsockname()[1]), None)
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
     def watch(
         self, service: ParameterService, loop: asyncio.AbstractEventLoop, connection_help: tuple[str, str] | None = None
     ) -> None:
-        """Start a task on `loop` that serves the dashboard until the loop stops.
-
-        Args:
-            service: Service whose status is shown.
-            loop: Event loop that runs `service`.
-            connection_help: Result of `format_connection_help` to show on the page, or None to show nothing.
-        """
+        """Start a task on `loop`, which runs `service`, that serves the dashboard until the loop stops."""
         self._serving = loop.create_task(
             self._serve(service, StatusHistory(connection_help=connection_help)), name="dashboard"
         )
@@ -74,17 +69,13 @@ class Dashboard:
         from loscar_cli.monitor.dashboard.http import RequestHandlers, serve_app
 
         history.add(service.current_status(), time.monotonic())
-        async with serve_app(RequestHandlers(history, self._token, self._local_only).app(), self._socket, self._tls):
+        async with serve_app(RequestHandlers(history, self._token, self._local_only).app(), self.socket, self._tls):
             while True:
                 await asyncio.sleep(SAMPLE_INTERVAL_S)
                 try:
                     history.add(service.current_status(), time.monotonic())
                 except Exception as error:  # A dashboard failure must not stop the run.
                     log.warning("the dashboard could not read the run's status: %r", error)
-
-    def close(self) -> None:
-        """Close the listening socket."""
-        self._socket.close()
 
 
 def _log_failure(task: asyncio.Task[None]) -> None:
@@ -111,7 +102,5 @@ def open_dashboard(listen: str | None, security: ServerSecurity) -> Iterator[Das
         yield None
         return
     dashboard = Dashboard(listen, security)
-    try:
+    with dashboard.socket:
         yield dashboard
-    finally:
-        dashboard.close()

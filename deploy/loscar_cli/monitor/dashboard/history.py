@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from loscar_cli.monitor.status_text import (
     COLUMNS,
@@ -85,6 +85,13 @@ class _Trace:
     marks: deque[Point] = field(default_factory=lambda: deque(maxlen=TIMELINE_SAMPLES))
 
 
+class _Counters(NamedTuple):
+    at_s: float
+    round: int
+    bytes_in: int
+    bytes_out: int
+
+
 @dataclass(frozen=True, slots=True)
 class _Rates:
     """Rounds and bytes per second, averaged over the last `RATE_SAMPLES` statuses."""
@@ -116,7 +123,7 @@ class StatusHistory:
         self._started_s: float | None = None
         self._now_s = 0.0
         self._traffic = DownsampledSeries()
-        self._recent: deque[tuple[float, int, int, int]] = deque(maxlen=RATE_SAMPLES + 1)
+        self._recent: deque[_Counters] = deque(maxlen=RATE_SAMPLES + 1)
         self._traces: dict[str, _Trace] = {}  # Departed workers are in order of departure.
         self._events: deque[tuple[int, dict[str, Any]]] = deque(maxlen=MAX_EVENTS)
 
@@ -124,7 +131,8 @@ class StatusHistory:
         """Add `status` as the next sample. `now` is the monotonic time in seconds at which it was taken."""
         if self._started_s is None:
             self._started_s = now
-        previous, self._status = self._status, status
+        previous = self._status
+        self._status = status
         self._now_s = round(now - self._started_s, 3)
         self.number += 1
         if (loss := mean_loss(status)) is not None:
@@ -136,7 +144,7 @@ class StatusHistory:
             reason = f": {status.stop_reason}" if status.stop_reason else ""
             self._add_event(0.0, "phase", "", f"the run is {status.phase}{reason}")
         self._traffic.add([self.number, self._now_s, status.bytes_in, status.bytes_out, round(status.elapsed_s, 2)])
-        self._recent.append((now, status.round, status.bytes_in, status.bytes_out))
+        self._recent.append(_Counters(now, status.round, status.bytes_in, status.bytes_out))
         departed = [name for name, trace in self._traces.items() if trace.seen is None]
         for name in departed[: max(0, len(self._traces) - MAX_TRACKED_WORKERS)]:
             del self._traces[name]
@@ -148,6 +156,7 @@ class StatusHistory:
 
     def _record_departures(self, previous: RunStatus) -> None:
         status = self._status
+        # The status lists only the latest departures, so the totals tell how many of them are new.
         num_new = min(
             sum(status.departure_counts.values()) - sum(previous.departure_counts.values()), len(status.departures)
         )
@@ -246,8 +255,13 @@ class StatusHistory:
         """Return the recent rates, or None until a round has been committed and there are two samples."""
         if len(self._recent) < 2 or self._status.round == 0:
             return None
-        (start_s, *first), (now_s, *last) = self._recent[0], self._recent[-1]
-        return _Rates(*((b - a) / max(1e-3, now_s - start_s) for a, b in zip(first, last, strict=True)))
+        first, last = self._recent[0], self._recent[-1]
+        seconds = max(1e-3, last.at_s - first.at_s)
+        return _Rates(
+            rounds=(last.round - first.round) / seconds,
+            bytes_in=(last.bytes_in - first.bytes_in) / seconds,
+            bytes_out=(last.bytes_out - first.bytes_out) / seconds,
+        )
 
     def _format_member(self, member: MemberStatus) -> dict[str, Any]:
         state = upload_state(member, self._status.heartbeat_s)
@@ -256,8 +270,8 @@ class StatusHistory:
         ]
         segments = self._traces[member.name].segments
         if segments and state != "silent":
-            waiting = segments[-1][3]
-            merged = sum(s[4] for s in segments if s[2] > self._now_s - MINUTE_S)
+            _, _, _, waiting, _ = segments[-1]
+            merged = sum(rounds for _, _, end_s, _, rounds in segments if end_s > self._now_s - MINUTE_S)
             phrases = [f"computing {1 - waiting:.0%}, waiting {waiting:.0%}", f"{merged} merged in 1 min", *phrases]
         return {
             "name": member.name,

@@ -58,7 +58,6 @@ class RequestHandlers:
     """The dashboard's HTTP handlers, which process one request at a time.
 
     Args:
-        history: History of the run to serve.
         token: Token required to read the history, the issuer of valid join URLs, or None for no authentication.
         local_only: If true, reject requests whose Host header is not a loopback name. This prevents DNS rebinding
             attacks on a dashboard without a token.
@@ -97,11 +96,10 @@ class RequestHandlers:
                 await asyncio.sleep(max(MIN_REPLY_INTERVAL_S, REPLY_THROTTLE_FACTOR * (time.monotonic() - start_s)))
 
     async def _state(self, request: web.Request) -> web.Response:
-        authorization = request.headers.get("Authorization")
+        metadata = []
+        if (authorization := request.headers.get("Authorization")) is not None:
+            metadata.append(("authorization", authorization.encode("ascii", "replace").decode()))
         try:
-            metadata = (
-                () if authorization is None else (("authorization", authorization.encode("ascii", "replace").decode()),)
-            )
             await check_token(metadata, self._token)
         except AuthenticationError as error:
             return web.Response(text=f"{error}\n", status=401, headers={"WWW-Authenticate": "Bearer"})
