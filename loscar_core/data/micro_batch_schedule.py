@@ -111,14 +111,15 @@ class MicroBatchScheduler:
         self.position = position
         self._max_silence_s = max_silence_s
         self._frontier = position
-        self._first_report: MicroBatchReport | None = None
+        self._resumed_position = position
+        self._loop: MicroBatchReport | None = None  # The report that defined the number and the size of the steps.
         self._workers: dict[bytes, _ScheduledWorker] = {}
         self._undelivered: dict[bytes, list[int]] = {}  # Assignments of disconnected workers.
 
     @property
     def progress(self) -> float | None:
         """Completed fraction of the script's steps, or None before the first report."""
-        loop = self._first_report
+        loop = self._loop
         return None if loop is None else min(1.0, self.position / (loop.total_steps * loop.per_step))
 
     def on_report(self, worker_id: bytes, report: MicroBatchReport, now: float) -> MicroBatchAssignment:
@@ -127,12 +128,7 @@ class MicroBatchScheduler:
         Raises:
             ConfigError: If the worker's loop differs from that of the other workers.
         """
-        loop = self._first_report = self._first_report or report
-        if (report.total_steps, report.per_step) != (loop.total_steps, loop.per_step):
-            raise ConfigError(
-                f"this worker's script takes {report.total_steps} steps of {report.per_step} micro-batches, "
-                f"but the run takes {loop.total_steps} steps of {loop.per_step}"
-            ).with_hint("run the same command with the same batch size and gradient accumulation on all machines")
+        self._check_loop(report)
         previous = self._workers.get(worker_id)
         unconfirmed = self._undelivered.pop(worker_id, []) if previous is None else previous.unconfirmed
         worker = self._workers[worker_id] = _ScheduledWorker(report, now, unconfirmed)
@@ -144,6 +140,22 @@ class MicroBatchScheduler:
         self.position = max(self.position, min(busy_positions, default=0))
         self._assign_until(active, now + report.lookahead_s)
         return MicroBatchAssignment(self._frontier, tuple(worker.unconfirmed))
+
+    def _check_loop(self, report: MicroBatchReport) -> None:
+        """Require the same steps as the other workers report, or adopt those of `report` if no other worker is left."""
+        loop = self._loop = self._loop or report
+        if (report.total_steps, report.per_step) == (loop.total_steps, loop.per_step):
+            return
+        if self._workers:
+            raise ConfigError(
+                f"this worker's script takes {report.total_steps} steps of {report.per_step} micro-batches, "
+                f"but the run takes {loop.total_steps} steps of {loop.per_step}"
+            ).with_hint("run the same command with the same batch size and gradient accumulation on all machines")
+        # The new loop numbers its micro-batches differently, so only the number of completed steps carries over.
+        num_steps = (self.position - self._resumed_position) // loop.per_step
+        self.position = self._frontier = self._resumed_position + num_steps * report.per_step
+        self._undelivered.clear()
+        self._loop = report
 
     def _assign_until(self, workers: list[_ScheduledWorker], horizon_s: float) -> None:
         # The first steps of a run, and those before the checkpoint of a resumed script, need no assignment.

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from loscar_core import PROTOCOL_VERSION as PROTOCOL_VERSION
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.options import check_bounds, option
 from loscar_core.protocol.model_layout import Shard, parse_shard
@@ -211,9 +211,24 @@ class RunConfig:
         return run_id + self.generation.to_bytes(8, "big") if self.generation else run_id
 
     def with_server_overrides(self, server: RunConfig) -> RunConfig:
-        """Return this configuration with the shard, the name and the length limits taken from `server`."""
+        """Return this configuration with the shard, the name and the length limits taken from `server`.
+
+        Raises:
+            ConfigError: If these limits conflict with the other settings.
+        """
         overrides = {name: getattr(server, name) for name in ("shard", "name", "rounds", "duration_s", "max_steps")}
         return replace(self, **overrides, steps=server.steps or self.steps)
+
+    def check_can_resume(self, saved: RunConfig) -> None:
+        """Check that a server with this configuration can continue from a checkpoint with the configuration `saved`.
+
+        Raises:
+            RunMismatchError: If the checkpoint belongs to another shard.
+            ConfigError: If this server's limits of the run's length conflict with the run's settings.
+        """
+        if saved.shard != self.shard:
+            raise RunMismatchError(f"the checkpoint belongs to shard {saved.shard}, not {self.shard}")
+        saved.with_server_overrides(self)
 
     def progress(self, rounds: int, elapsed_s: float, steps: int) -> float | None:
         """Return the completed fraction of the run, measured by the nearest limit; None if the run has no limit.

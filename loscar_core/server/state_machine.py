@@ -68,7 +68,7 @@ class ServerStateMachine(ServerState):
             `config`, except for the limits on the run's length.
 
     Raises:
-        ConfigError: If this server's limits do not allow the run.
+        ConfigError: If `config` conflicts with the configuration in `checkpoint`.
     """
 
     def __init__(
@@ -81,7 +81,9 @@ class ServerStateMachine(ServerState):
 
     def _resume(self, saved: SavedState) -> None:
         """Enter recovery with a checkpoint as the fallback, or finish at once if the saved run had finished."""
-        self.run_id, self.layout = saved.run_id, saved.layout
+        self.config.check_can_resume(saved.config)
+        self.run_id = saved.run_id
+        self.layout = saved.layout
         self.terms = TermTracker(self.limits, saved.term)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
         self.micro_batches = MicroBatchScheduler(2 * self.limits.heartbeat_s, saved.next_micro_batch)
@@ -256,6 +258,8 @@ class ServerStateMachine(ServerState):
         self.members.renew_leases_while_loading_model(now)
         for member in self.members.expired(now):
             self.dismiss(member, LeaveReason.LEASE_EXPIRED, f"no message for {self.limits.worker_timeout_s:g} s")
+        for text in self.absence_warnings.pop_due(now):
+            self.warn(text)
         self.handler.tick()
         self._advance()
         return self._flush()
@@ -272,7 +276,7 @@ class ServerStateMachine(ServerState):
 
     def next_wakeup(self) -> float | None:
         """Return the server time at which `tick` is due next, or None if no deadline is pending."""
-        times = [self.members.next_lease_expiry(), *self.handler.deadlines()]
+        times = [self.members.next_lease_expiry(), self.absence_warnings.next_deadline_s, *self.handler.deadlines()]
         if self.stop_reason is not None and self.phase is not ServerPhase.FINISHED and not self.members.by_peer:
             times += self.future_deadlines(self._no_members_deadline())
         return min((time_s for time_s in times if time_s is not None), default=None)
@@ -334,6 +338,7 @@ class ServerStateMachine(ServerState):
 
     def _on_heartbeat(self, member: Member, heartbeat: Heartbeat) -> None:
         report = heartbeat.report
+        self.absence_warnings.on_return(member.incarnation)
         committed_round = None
         if self.aggregator is not None:
             self.aggregator.weighting.work.on_heartbeat(member.name, report.steps, report.loss)

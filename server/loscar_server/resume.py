@@ -31,8 +31,9 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
     """Load the checkpoint that `--resume` selects, and roll back or extend the run if requested.
 
     Raises:
-        ConfigError: The directory has checkpoints but `--resume` is missing, or no usable checkpoint was found.
-        RunMismatchError: The checkpoint belongs to another run or shard.
+        ConfigError: The directory has checkpoints but `--resume` is missing, no usable checkpoint was found, or the
+            options conflict with the run's.
+        RunMismatchError: The checkpoint belongs to another run.
         ResourceError: The checkpoint for a rollback or extension cannot be written.
     """
     run_name = options.run_name
@@ -63,12 +64,11 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
         log.warning("no checkpoint to resume from in %s", store.directory)
         return StartState(run_name or store.run_name or "")  # The run's workers may still hold its state.
 
-    if saved.config.shard != options.config.shard:
-        raise RunMismatchError(f"the checkpoint belongs to shard {saved.config.shard}, not {options.config.shard}")
     if run_name is not None and saved.run_id != run_id_from_name(run_name):
         raise RunMismatchError(f"the checkpoint belongs to run {saved.run_name}, not {run_name}").with_hint(
             "a new run needs its own directory; to continue the existing run, give its --run-name"
         )
+    options.config.check_can_resume(saved.config)  # Before a rollback or an extension changes the directory.
     restarted = _restart_if_requested(store, saved, options)
     if restarted is not None:
         saved = restarted

@@ -1,7 +1,6 @@
 """The server's phases, the state that they share, and the interface of a phase handler.
 
 There are two handlers: `Recovery` while the server has no copy of the global model, and `Training` once it has one.
-Handlers read the fields of `ServerState`, but change them only through its methods.
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
+from loscar_core.server.absence_warnings import AbsenceWarnings
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
@@ -107,6 +107,7 @@ class ServerState:
         self.terms = TermTracker(limits)
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
         self.micro_batches = MicroBatchScheduler(2 * limits.heartbeat_s)
+        self.absence_warnings = AbsenceWarnings(limits.recovery_timeout_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
 
@@ -114,14 +115,13 @@ class ServerState:
         """Switch to `phase`, which must be an allowed successor of the current phase."""
         assert phase in PHASE_TRANSITIONS[self.phase], f"from {self.phase} to {phase}"
         self.phase = phase
+        if phase is ServerPhase.FINISHED:
+            for text in self.absence_warnings.pop_due():
+                self.warn(text)
 
     def set_handler(self, handler: PhaseHandler) -> None:
         """Pass all further events to `handler`."""
         self.handler = handler
-
-    def adopt_config(self, recovered: RunConfig) -> None:
-        """Switch to the configuration of a recovered run, except for the settings that this server overrides."""
-        self.config = recovered.with_server_overrides(self.config)
 
     def forget_layout(self) -> None:
         """Forget the names and shapes of the model's tensors, so that the next worker to join defines them."""
@@ -211,7 +211,11 @@ class ServerState:
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         num_held = self.micro_batches.on_leave(member.worker_id, may_return=not permanently)
         if num_held:
-            self.warn(f"worker {member.name} held about {num_held} micro-batches, which no other worker will train")
+            text = f"worker {member.name} held about {num_held} micro-batches, which no other worker will train"
+            if permanently or reason is LeaveReason.SUPERSEDED:
+                self.warn(text)
+            else:  # A worker that has only lost its stream keeps its queue. A restarted process does not.
+                self.absence_warnings.add(member.incarnation, text, self.now)
         self.handler.on_member_left(member, permanently=permanently)
 
     def future_deadlines(self, *times: float) -> list[float]:

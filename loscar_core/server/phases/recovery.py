@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
-from loscar_core.errors import LoscarError, MalformedMessageError, RejectedError, RoundMismatchError
+from loscar_core.errors import ConfigError, LoscarError, MalformedMessageError, RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
@@ -317,8 +317,13 @@ class Recovery(PhaseHandler):
         term_starts = header.term_history.term_starts
         if not term_starts or term_starts[-1][0] != header.position.term or term_starts[-1][1] > header.position.round:
             raise RejectedError(f"the snapshot at {header.position} has an inconsistent term history: {term_starts}")
+        try:
+            config = header.config.with_server_overrides(self.server.config)
+        except ConfigError as error:
+            raise RejectedError(f"this server cannot continue the run: {error}") from None
         return replace(
             header,
+            config=config,
             recent_rounds=tuple(
                 entry for entry in header.recent_rounds if _is_valid_plan(entry.plan, layout.num_parameters)
             ),

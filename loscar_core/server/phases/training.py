@@ -86,15 +86,8 @@ class Training(PhaseHandler):
         residual_lost_round: int | None = None,
     ) -> None:
         super().__init__(server)
-        server.enter_phase(ServerPhase.SYNCING)
+        run_config = server.config if config is None else config.with_server_overrides(server.config)
         replica.vector, replica.buffers = (np.require(v, requirements="W") for v in (replica.vector, replica.buffers))
-        # Members need a new welcome if the term or the configuration changes.
-        self._needs_welcome = server.terms.start_term(replica) or config is not None
-        if config is None:
-            replica.position = Position(server.terms.current, 0)
-        else:
-            self._report_changed_limits(config)
-            server.adopt_config(config)
         self.clock = RunClock(elapsed_s)
         if residual_lost_round is None:
             residual_lost_round = replica.position.round
@@ -102,7 +95,7 @@ class Training(PhaseHandler):
         self.aggregator = SyncAggregator(
             replica,
             server.layout,
-            server.config,
+            run_config,
             server.limits,
             server.members,
             residual,
@@ -117,7 +110,17 @@ class Training(PhaseHandler):
         self._traffic = TrafficEstimator()
         self._has_postponed_buckets = False
         self._speed_check_s = server.now + SPEED_CHECK_INTERVAL_S
+
+        # The server changes last, so that an error above leaves it in a phase that fits its handler.
+        # Members need a new welcome if the term or the configuration changes.
+        self._needs_welcome = server.terms.start_term(replica) or config is not None
+        if config is None:
+            replica.position = Position(server.terms.current, 0)
+        else:
+            self._report_changed_limits(config)
+        server.config = run_config
         server.members.restart_start_delay(server.now)
+        server.enter_phase(ServerPhase.SYNCING)
 
     def _report_changed_limits(self, recovered: RunConfig) -> None:
         """Log the limits of the run's length that this server sets differently from the previous one."""

@@ -231,7 +231,8 @@ def majority_snapshot_metadata(
     Args:
         header: The metadata that came with the model.
         reports: The reports of all workers, including the sender.
-        server_config: This server's configuration, which counts as one more vote.
+        server_config: This server's configuration, which counts as one more vote. The result has no limits of the
+            run's length, because those come from the server.
     """
     state_id, round_ = (header.position, header.digest), header.position.round
     known = [report.hello for report in reports if state_id in report.chain]
@@ -251,19 +252,16 @@ def majority_snapshot_metadata(
         table |= {
             incarnation: entry for incarnation, entry in entries.items() if worker_id_of(incarnation) == worker_id
         }
+    configs = [*(hello.config for hello in known if hello.config is not None), server_config]
+    # The vote ignores the server's limits, or a single report that conflicts with them would fail the recovery.
+    unlimited = replace(server_config, rounds=None, duration_s=None, max_steps=None)
     return replace(
         header,
         term_history=_most_common([hello.term_history.truncated(round_) for hello in known]),
         inclusion=dict(sorted(table.items(), key=lambda entry: entry[1].round)),  # Oldest entry first.
         recent_rounds=tuple(sorted(recent, key=lambda entry: entry.position.round)),
         members=_round_size(state_id, reports),
-        config=_most_common(
-            [
-                config.with_server_overrides(server_config)
-                for config in (*(hello.config for hello in known), server_config)
-                if config is not None
-            ]
-        ),
+        config=_most_common([config.with_server_overrides(unlimited) for config in configs]),
         elapsed_s=median_low([hello.elapsed_s for hello in known if hello.config is not None] or [header.elapsed_s]),
     )
 

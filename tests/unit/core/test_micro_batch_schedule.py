@@ -131,3 +131,11 @@ def test_different_loops_and_invalid_reports_are_rejected() -> None:
         MicroBatchReport(100, 0)
     with pytest.raises(MalformedMessageError, match="durations"):
         MicroBatchReport(100, 1, skip_s=float("nan"))
+
+
+def test_misconfigured_worker_does_not_move_the_position_of_a_resumed_run() -> None:
+    scheduler = MicroBatchScheduler(5.0, position=400)
+    scheduler.on_report(b"a", MicroBatchReport(200, 64, compute_s=1.0, lookahead_s=2.0), 0.0)
+    scheduler.on_leave(b"a", may_return=True)
+    assignment = scheduler.on_report(b"a", MicroBatchReport(200, 4, compute_s=1.0, lookahead_s=1.0), 1.0)
+    assert assignment.numbers == (400, 401)

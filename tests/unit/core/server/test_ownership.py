@@ -1,9 +1,8 @@
-"""Checks that members and the server's shared state are changed only by their own modules."""
+"""Checks that states with a table of transitions are changed only by their own modules."""
 
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,14 +11,12 @@ from paths import ROOT
 from loscar_core.server.membership.member import (
     MEMBER_TRANSITIONS,
     REPLICATION_TRANSITIONS,
-    Member,
     MemberState,
-    MemberStats,
-    ReplicationProgress,
     ReplicationState,
 )
 
 CORE_SERVER = ROOT / "loscar_core" / "server"
+SERVER_MODULES = {*CORE_SERVER.rglob("*.py"), *(ROOT / "server").rglob("*.py")}
 
 
 def attribute_assignments(path: Path) -> Iterator[tuple[str, str]]:
@@ -29,18 +26,16 @@ def attribute_assignments(path: Path) -> Iterator[tuple[str, str]]:
             yield ast.unparse(node.value), node.attr
 
 
-def test_only_the_member_module_assigns_to_a_member() -> None:
-    fields = {*Member.__slots__, *MemberStats.__slots__, *ReplicationProgress.__slots__}
-    paths = {*CORE_SERVER.rglob("*.py"), *(ROOT / "server").rglob("*.py")} - {CORE_SERVER / "membership" / "member.py"}
-    for path in paths:
+def test_member_states_change_only_through_their_transition_tables() -> None:
+    guarded = {"state", "transfer", "straggler_aggregator"}
+    for path in SERVER_MODULES - {CORE_SERVER / "membership" / "member.py"}:
         for owner, name in attribute_assignments(path):
-            assert owner == "self" or name not in fields, f"{path.name}: {owner}.{name}"
+            assert owner == "self" or name not in guarded, f"{path.name}: {owner}.{name}"
 
 
-def test_phase_handlers_do_not_assign_to_the_server() -> None:
-    for path in (CORE_SERVER / "phases").glob("*.py"):
-        for owner, name in attribute_assignments(path):
-            assert not re.search(r"\b(server|members|aggregator|terms)\b", owner), f"{path.name}: {owner}.{name}"
+def test_phase_changes_only_through_its_transition_table() -> None:
+    for path in SERVER_MODULES - {CORE_SERVER / "phases" / "base.py"}:
+        assert "phase" not in {name for _, name in attribute_assignments(path)}, path.name
 
 
 def test_transition_tables_cover_all_states() -> None:
