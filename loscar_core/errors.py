@@ -145,7 +145,7 @@ class RunMismatchError(ProtocolError):
     exit_code = 7
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "to join this server's run, omit --run-name and any --checkpoint of another run, and list the shards in order. "
+        "to join this server's run, check --server, and omit --run-name and any --checkpoint of another run. "
         "Or start the server with the worker's --run-name"
     )
 

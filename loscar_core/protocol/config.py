@@ -17,7 +17,7 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.options import check_bounds, option
-from loscar_core.protocol.model_layout import Shard, parse_shard
+from loscar_core.protocol.shard import Shard, parse_shard
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind, num_coordinates_for_density
 
 MAX_SEED = (1 << 63) - 1

@@ -22,9 +22,10 @@ from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
 from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
-from loscar_core.protocol.model_layout import Layout, Shard
+from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
 
 

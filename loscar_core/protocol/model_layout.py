@@ -12,19 +12,18 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import prod
+from typing import NamedTuple
 
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE
-from loscar_core.errors import ConfigError, MalformedMessageError, MetadataMismatchError, ModelMismatchError
+from loscar_core.errors import ConfigError, MetadataMismatchError, ModelMismatchError
 
 MAX_NUM_PARAMETERS = 1 << 40
 """Largest supported number of parameters. The selection algorithms are specified up to this size."""
 
-
-MAX_SHARDS = 1024
 
 MAX_METADATA_ENTRIES = 4096
 MAX_METADATA_LENGTH = 200
@@ -76,10 +75,33 @@ class TensorSpec:
         """Number of float32 values that the tensor takes in a flat vector. A wide integer takes several."""
         return prod(self.shape) * FLOATS_PER_INTEGER_DTYPE.get(self.dtype, 1)
 
+    def slice(self, start: int, stop: int) -> TensorSpec:
+        """Return the values [start, stop) as a flat tensor, with a name like `weight[0:100 of 20x10]` if it is cut."""
+        if stop - start == self.size:
+            return self
+        shape = "x".join(map(str, self.shape))
+        return replace(self, name=f"{self.name}[{start}:{stop} of {shape}]", shape=(stop - start,))
+
+    def origin(self) -> TensorOrigin:
+        """Return the arguments of the `slice` that produced this tensor. An uncut tensor is its own origin."""
+        match = re.fullmatch(r"(.*)\[(\d+):(\d+) of ([\dx]+)\]", self.name, re.DOTALL)
+        if match is None:
+            return TensorOrigin(self, 0, self.size)
+        shape = tuple(int(side) for side in match[4].split("x"))
+        return TensorOrigin(replace(self, name=match[1], shape=shape), int(match[2]), int(match[3]))
+
     def describe(self) -> str:
         """Return the name, dtype and shape as printable text, such as `fc.weight float32[10x64]`."""
         text = f"{self.name} {self.dtype}[{'x'.join(map(str, self.shape)) or 'scalar'}]"
         return "".join(c if c.isprintable() else "?" for c in text)
+
+
+class TensorOrigin(NamedTuple):
+    """A complete tensor, and the range of its flattened values that a layout holds."""
+
+    tensor: TensorSpec
+    start: int
+    stop: int
 
 
 @dataclass(frozen=True)
@@ -129,124 +151,6 @@ class Layout:
                 # Quoted, so that no name can look like two tensors.
                 digest.update(f"{group} {tensor.name!r} {tensor.dtype!r} {tensor.shape}\n".encode())
         return digest.digest()
-
-
-@dataclass(frozen=True, slots=True)
-class Shard:
-    """One of several servers that each own a range of the model's coordinates and run their own rounds.
-
-    Attributes:
-        index: Index of the shard, from 0. Shard 0 also owns the buffers, numbers the workers and ends the run.
-        count: Number of shards.
-
-    Raises:
-        ConfigError: If the index or the count is out of range.
-    """
-
-    index: int = 0
-    count: int = 1
-
-    def __post_init__(self) -> None:
-        if not 1 <= self.count <= MAX_SHARDS:
-            raise ConfigError(f"{self.count} shards: 1 to {MAX_SHARDS} are supported")
-        if not 0 <= self.index < self.count:
-            raise ConfigError(f"there is no shard {self.index} of {self.count}: they are numbered from 0 on")
-
-    def __str__(self) -> str:
-        return f"{self.index}/{self.count}"
-
-    def coordinate_range(self, num_parameters: int) -> tuple[int, int]:
-        """Return (start, stop) of the coordinates that this shard owns."""
-        return num_parameters * self.index // self.count, num_parameters * (self.index + 1) // self.count
-
-    def derive_seed(self, seed: int) -> int:
-        """Return the seed of this shard's selections: the run's seed for shard 0, and a hash of it for the others."""
-        if self.index == 0:
-            return seed
-        digest = hashlib.sha256(f"loscar shard {self.index} {seed}".encode()).digest()
-        return int.from_bytes(digest[:8], "little") >> 1
-
-    def slice_layout(self, full_layout: Layout) -> Layout:
-        """Return the layout of this shard's range of the model.
-
-        A tensor that crosses the range's boundary becomes a flat slice with a name like `weight[0:100 of 20x10]`.
-
-        Raises:
-            ConfigError: If the model is so small that this shard gets no coordinates.
-        """
-        if self.count == 1:
-            return full_layout
-        first, end = self.coordinate_range(full_layout.num_parameters)
-        starts = tensor_offsets(full_layout.parameters)
-        pieces = []
-        for spec, start in zip(full_layout.parameters, starts, strict=False):
-            low, high = max(first - start, 0), min(end - start, spec.size)
-            owns_empty_tensor = spec.size == 0 and first <= start and (start < end or self.index == self.count - 1)
-            if low >= high and not owns_empty_tensor:
-                continue
-            pieces.append(spec if high - low == spec.size else _slice_spec(spec, low, high))
-        if first == end:
-            raise ConfigError(
-                f"a model of {full_layout.num_parameters} coordinates cannot be spread over {self.count} shards"
-            )
-        return Layout(
-            tuple(pieces), full_layout.buffers if self.index == 0 else (), full_layout.frozen, full_layout.metadata
-        )
-
-
-def parse_shard(text: str) -> Shard:
-    """Parse a shard written as `K/N`. Raise ConfigError for any other text."""
-    match = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text, re.ASCII)
-    if match is None:
-        raise ConfigError(f"shard {text!r} is not of the form K/N, such as 0/2")
-    return Shard(int(match[1]), int(match[2]))
-
-
-def _slice_spec(spec: TensorSpec, low: int, high: int) -> TensorSpec:
-    shape = "x".join(map(str, spec.shape))
-    return replace(spec, name=f"{spec.name}[{low}:{high} of {shape}]", shape=(high - low,))
-
-
-def unsharded_tensor(spec: TensorSpec) -> tuple[TensorSpec, int, int]:
-    """Return (original tensor, start, stop) for a shard's slice of a tensor, or (spec, 0, size) for an uncut one."""
-    match = re.fullmatch(r"(.*)\[(\d+):(\d+) of ([\dx]+)\]", spec.name, re.DOTALL)
-    if match is None:
-        return spec, 0, spec.size
-    shape = tuple(int(side) for side in match[4].split("x"))
-    return replace(spec, name=match[1], shape=shape), int(match[2]), int(match[3])
-
-
-def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:
-    """Reassemble the layout of the complete model from the layouts of all shards, given in order.
-
-    Raises:
-        MalformedMessageError: If the layouts do not belong to the same model.
-    """
-    if len(layouts) == 1:
-        return layouts[0]
-    specs: list[TensorSpec] = []
-    filled = 0  # Number of values seen so far of the tensor that is being reassembled.
-    for piece in (spec for layout in layouts for spec in layout.parameters):
-        tensor, low, high = unsharded_tensor(piece)
-        if tensor is piece:
-            if filled:
-                raise MalformedMessageError(
-                    f"the shards do not fit together: {specs[-1].name} ends after {filled} values"
-                )
-            specs.append(piece)
-            continue
-        if low == 0 and not filled:
-            specs.append(tensor)
-        if low != filled or high - low != piece.size or not specs or specs[-1] != tensor or high > tensor.size:
-            raise MalformedMessageError(
-                f"the shards do not fit together: {piece.name} comes after {filled} of its values"
-            )
-        filled = high if high < tensor.size else 0
-    if filled:
-        raise MalformedMessageError(f"the shards do not fit together: {specs[-1].name} ends after {filled} values")
-    if len({layout.frozen for layout in layouts}) != 1:
-        raise MalformedMessageError("the shards do not fit together: their frozen parameters differ")
-    return Layout(tuple(specs), layouts[0].buffers, layouts[0].frozen, layouts[0].metadata)
 
 
 def tensor_offsets(specs: Iterable[TensorSpec]) -> list[int]:

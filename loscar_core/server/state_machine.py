@@ -405,7 +405,10 @@ class ServerStateMachine(ServerState):
 
     def _on_hello(self, peer: int, hello: Hello, caller: CallerIdentity) -> None:
         self._check_run(hello)
-        hello = self.members.admit(hello, self.now)
+        # Only the user's own choice of a slot is binding. A returning worker, or a worker of a further shard, merely
+        # repeats the slot that a server has given it.
+        is_first_join = hello.term == 0 and self.config.shard.index == 0
+        hello = self.members.admit(hello, self.now, insists_on_slot=is_first_join)
         if (hello.run_id and hello.run_id != self.run_id) or hello.is_from_before_restart(self.config):
             hello = hello.as_new_worker()
         full_hello = hello
@@ -448,8 +451,10 @@ class ServerStateMachine(ServerState):
         if hello.run_id and hello.run_id != self.run_id and not hello.any_run:
             raise RunMismatchError(f"this server holds run {self.run_name}, not the worker's")
         if hello.shard != self.config.shard:
-            shard = self.config.shard
-            raise RunMismatchError(f"this server is shard {shard} of the run; the worker expects shard {hello.shard}")
+            raise RunMismatchError(
+                f"this server is shard {self.config.shard} of the run; the worker expects shard {hello.shard}. "
+                "Give the worker the address of each shard, in order and separated by semicolons"
+            )
         if self.layout is None:
             size = hello.layout.num_parameters + hello.layout.buffer_size
             if size > self.limits.max_parameters:

@@ -240,10 +240,15 @@ def numeric_fields(status: RunStatus | MemberStatus) -> dict[str, float | None]:
 
 def config_to_dict(config: RunConfig) -> dict[str, Any]:
     """Return the run's settings by command-line option name, with "auto" for those that are chosen automatically."""
-    settings: dict[str, Any] = {"name": config.name, "shard": str(config.shard)}
+    settings: dict[str, Any] = {"name": config.name}
     for name, spec, option in iter_options(RunConfig):
         value = getattr(config, spec.name)
-        settings.setdefault(name, "auto" if value is None and option.allows_auto else getattr(value, "value", value))
+        if value is None and option.allows_auto:
+            settings[name] = "auto"
+        elif option.parse is not None:  # An option with its own syntax is shown in that syntax.
+            settings[name] = str(value)
+        else:
+            settings[name] = getattr(value, "value", value)
     return settings
 
 

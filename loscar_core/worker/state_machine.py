@@ -55,9 +55,10 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
     WorkerReport,
 )
-from loscar_core.protocol.model_layout import Layout, Shard
+from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_async_round
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind

@@ -13,7 +13,7 @@ from safetensors import SafetensorError, safe_open
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, split_integers_into_floats
 from loscar_core.errors import ConfigError, LoscarError, ModelMismatchError
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.model_layout import Layout, TensorSpec, require_same_layout, tensor_offsets, unsharded_tensor
+from loscar_core.protocol.model_layout import Layout, TensorSpec, require_same_layout, tensor_offsets
 from loscar_server.checkpoint import read_checkpoint
 
 _NUMPY_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {
@@ -63,14 +63,14 @@ class InitialModelFile:
             require_same_layout(self._checkpoint.layout, layout)
             return
         for spec in layout.parameters:
-            tensor = unsharded_tensor(spec)[0]
+            tensor = spec.origin().tensor
             if not self._stored_names(tensor):
                 examples = ", ".join(list(self._entries)[:3])
                 raise ModelMismatchError(
                     f"wrong model: --init-from {self._path} has no {tensor.name}; it has {examples}, …"
                 )
         for spec in (*layout.parameters, *layout.buffers):
-            tensor = unsharded_tensor(spec)[0]
+            tensor = spec.origin().tensor
             names = self._stored_names(tensor)
             for name in names:
                 entry = self._entries[name]
@@ -95,15 +95,15 @@ class InitialModelFile:
             return
         for specs, vector in ((layout.parameters, parameters), (layout.buffers, buffers)):
             for spec, start in zip(specs, tensor_offsets(specs), strict=False):
-                if self._stored_names(unsharded_tensor(spec)[0]):
-                    vector[start : start + spec.size] = self._shard_values(spec)
+                if self._stored_names(spec.origin().tensor):
+                    vector[start : start + spec.size] = self._flat_values(spec)
 
     def _stored_names(self, tensor: TensorSpec) -> list[str]:
         """Return the names under which the file has `tensor`. Libraries keep any or all names of a tied tensor."""
         return [name for name in (tensor.name, *tensor.aliases) if name in self._entries]
 
-    def _shard_values(self, spec: TensorSpec) -> NDArray[Any]:
-        tensor, start, stop = unsharded_tensor(spec)
+    def _flat_values(self, spec: TensorSpec) -> NDArray[Any]:
+        tensor, start, stop = spec.origin()
         values = self._tensor_values(self._stored_names(tensor)[0])
         if tensor.dtype in FLOATS_PER_INTEGER_DTYPE:
             return np.stack(

@@ -16,8 +16,8 @@ from loscar_core.errors import all_errors
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.global_model_replica import GlobalModelReplica, state_checksum
 from loscar_core.protocol.messages import RECONNECT_REASONS
-from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ModelChangedError
-from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.shard import Shard
 
 
 class Net(nn.Module):

@@ -20,7 +20,7 @@ import loscar
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError, RunMismatchError
-from loscar_core.protocol.model_layout import concat_shard_layouts
+from loscar_core.protocol.shard import concat_shard_layouts
 
 pytestmark = pytest.mark.timeout(100)
 

@@ -18,8 +18,8 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import SnapshotKind, SnapshotRequest, Welcome
-from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits

@@ -13,7 +13,8 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Welcome
-from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec, concat_shard_layouts, parse_shard
+from loscar_core.protocol.model_layout import Layout, TensorSpec
+from loscar_core.protocol.shard import Shard, concat_shard_layouts, parse_shard
 from loscar_core.server.effects import StreamRejected
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_server_state, encode_server_state

@@ -10,7 +10,7 @@ import numpy as np
 
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, ResourceError, RunMismatchError
-from loscar_core.protocol.model_layout import Shard, concat_shard_layouts
+from loscar_core.protocol.shard import Shard, concat_shard_layouts
 from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.rpc.address import parse_servers

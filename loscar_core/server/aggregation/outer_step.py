@@ -28,7 +28,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.model_layout import Layout, tensor_offsets, unsharded_tensor
+from loscar_core.protocol.model_layout import Layout, tensor_offsets
 from loscar_core.units import ceil_div
 
 BLOCK_ROWS = 32
@@ -80,7 +80,7 @@ class MatrixSpan:
 
     Attributes:
         width: Number of columns of the matrix.
-        first_column: Column of the value at `start`. It is not 0 if a shard or a bucket begins within a row.
+        first_column: Column of the value at `start`. It is not 0 if the layout or a bucket begins within a row.
     """
 
     start: int
@@ -141,7 +141,7 @@ class OuterStep:
 
 
 class MatrixIndex:
-    """Finds the weight matrices within a range of the coordinates of `layout`, which may be that of a shard.
+    """Finds the weight matrices within a range of the coordinates of `layout`, whose first and last tensor may be cut.
 
     The rows of a convolution are its output channels. Stacked matrices, such as experts, count as one tall matrix.
     """
@@ -149,7 +149,7 @@ class MatrixIndex:
     def __init__(self, layout: Layout) -> None:
         self._matrices: list[MatrixSpan] = []
         for spec, start in zip(layout.parameters, tensor_offsets(layout.parameters), strict=False):
-            tensor, first, _ = unsharded_tensor(spec)
+            tensor, first, _ = spec.origin()
             shape = [side for side in tensor.shape if side != 1]
             if len(shape) > 1 and spec.size:
                 width = shape[-1] if len(shape) == 3 and shape[-1] > MAX_KERNEL_SIZE else prod(shape[1:])

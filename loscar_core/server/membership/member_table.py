@@ -263,8 +263,11 @@ class MemberTable:
 
     # Joining and leaving
 
-    def admit(self, hello: Hello, now: float) -> Hello:
+    def admit(self, hello: Hello, now: float, *, insists_on_slot: bool) -> Hello:
         """Check that a worker may join, and return its hello with the name that it gets.
+
+        Args:
+            insists_on_slot: Whether to reject the worker if its requested slot is taken. Otherwise it gets another.
 
         Raises:
             MalformedMessageError: If the process ID is invalid or another worker's, or a round has no term.
@@ -294,8 +297,7 @@ class MemberTable:
                 raise ConfigError(f"slot {hello.slot} is outside 0..{self._limits.max_workers - 1}")
             self.slots.expire_reservations(now)
             holder = self.slots.other_worker_in_slot(hello.slot, hello.name)
-            # A returning worker, or one whose slot comes from shard 0, gets another slot instead of an error.
-            if holder is not None and hello.term == 0 and hello.shard.index == 0:
+            if holder is not None and insists_on_slot:
                 raise RejectedError(f"slot {hello.slot} belongs to {holder!r}")
         return hello
 

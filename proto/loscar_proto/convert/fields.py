@@ -13,7 +13,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
-from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, Shard, TensorSpec
+from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, TensorSpec
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
@@ -196,10 +196,6 @@ def inclusion_from_pb(message: pb.InclusionTable) -> dict[bytes, InclusionEntry]
     return table
 
 
-def shard_to_pb(shard: Shard) -> pb.Shard | None:
-    return None if shard.count == 1 else pb.Shard(index=shard.index, count=shard.count)
-
-
 def config_to_pb(config: RunConfig) -> pb.RunConfig:
     message: pb.RunConfig = CONVERTER.to_pb(config)
     return message
@@ -301,7 +297,6 @@ CONVERTER = DataclassConverter(
         TermHistory: (term_history_to_pb, term_history_from_pb),
         RoundPlan: (plan_to_pb, plan_from_pb),
         RunConfig: (config_to_pb, config_from_pb),
-        Shard: (shard_to_pb, lambda shard: Shard(shard.index, shard.count)),
         DataAssignment: (assignment_to_pb, assignment_from_pb),
         SelectionKind: (lambda kind: kind.selector.code, selection_from_pb),
         dict[bytes, InclusionEntry]: (lambda table: inclusion_to_pb(table) if table else None, inclusion_from_pb),

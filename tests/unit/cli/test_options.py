@@ -20,7 +20,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS
 from loscar_core.options import check_bounds, iter_options, option
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_server.config import ServerOptions, StreamLimits

@@ -25,8 +25,9 @@ from loscar_core.protocol import messages as m
 from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry, InclusionTable
-from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind

@@ -21,8 +21,8 @@ import loscar
 from loscar._runner.process import choose_device
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind
 
 pytestmark = pytest.mark.timeout(150)

@@ -34,7 +34,7 @@ from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import StopRun, WorkerMessage
-from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits

@@ -14,8 +14,8 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods.dppf import Dppf
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.model_layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, ResetUpdate

@@ -33,7 +33,7 @@ from loscar_core.errors import ConfigError, RunFinishedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
-from loscar_core.protocol.model_layout import Shard
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.worker.anchor import UnreadParameters
 from loscar_core.worker.state_machine import WorkerStateMachine

@@ -12,8 +12,9 @@ from scripted_server import ScriptedServer
 from loscar_core.protocol.config import Aggregation, OuterStepMode, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Heartbeat, HeartbeatReply, WorkerReport
-from loscar_core.protocol.model_layout import Layout, Shard, TensorSpec
+from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.round_plan import resolve_selection
+from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
