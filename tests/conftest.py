@@ -18,7 +18,7 @@ import pytest
 from hypothesis import settings
 
 # Test processes run in parallel. With a thread pool in each of them, PyTorch and NumPy would spin on the same cores.
-os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ["OMP_NUM_THREADS"] = "1"
 
 sys.path.insert(0, str(Path(__file__).parent / "harness"))
 sys.path.insert(0, str(Path(__file__).parent / "protocol"))

@@ -15,9 +15,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from audited_workers import free_address
 from paths import HARNESS, ROOT
-from processes import Process, Processes, descendants, kill_tree, wait_until
+from processes import Process, Processes, descendants, free_address, kill_tree, wait_until
 
 from loscar_core.errors import ConnectError, InterruptedRunError, ServerLostError
 from loscar_proto.formats.model_file import read_end_marker

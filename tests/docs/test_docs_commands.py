@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import re
 import signal
-import socket
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 from doc_pages import PAGES, ROOT, fences, shown_commands
-from processes import Process, Processes, status_of, wait_until
+from processes import Process, Processes, free_port, status_of, wait_until
 
 FOREGROUND_S = 200.0
 Changes = dict[str, str]
@@ -117,13 +116,6 @@ SCENARIOS = {
         ),
     ),
 }
-
-
-def free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        port: int = one.getsockname()[1]
-        return port
 
 
 def command_of(step: Step, port: int) -> str:

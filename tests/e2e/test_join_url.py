@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 import torch
-from audited_workers import SwitchableProxy, free_address
-from processes import Process, Processes, wait_until
+from audited_workers import SwitchableProxy
+from processes import Process, Processes, free_address, wait_until
 from safetensors.torch import load_file
 from session_engine import engine_of
 

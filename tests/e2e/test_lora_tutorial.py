@@ -7,9 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from audited_workers import free_address
 from doc_pages import ROOT, fences
-from processes import Process, Processes, wait_until
+from processes import Process, Processes, free_address, wait_until
 
 PAGE = ROOT / "docs" / "tutorial-lora.md"
 WORKER_S = 200.0

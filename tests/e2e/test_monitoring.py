@@ -6,7 +6,6 @@ import json
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import urllib.error
 import urllib.parse
@@ -17,7 +16,7 @@ from typing import Any
 
 import grpc
 import pytest
-from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
+from processes import DEADLINE_S, Process, Processes, Server, free_port, status_of, wait_until
 from raw_client import RawStream
 
 from loscar_server.metrics import ServerMetrics
@@ -33,12 +32,6 @@ pytestmark = pytest.mark.timeout(240)
 def panels() -> list[dict[str, Any]]:
     all_panels: list[dict[str, Any]] = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
     return all_panels
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 class Prometheus:

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from audited_workers import AuditedWorkers, free_address, open_audited_workers
-from processes import Processes, Server, status_of, token_flags, wait_until
+from audited_workers import AuditedWorkers, open_audited_workers
+from processes import Processes, Server, free_address, status_of, token_flags, wait_until
 from session_engine import engine_of
 
 from loscar_server.checkpoint import CheckpointStore

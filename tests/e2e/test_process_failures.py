@@ -15,7 +15,7 @@ import psutil
 import pytest
 from audited_workers import SwitchableProxy
 from paths import HARNESS
-from processes import Process, Processes, Server, alive, descendants, status_of, wait_until
+from processes import Process, Processes, Server, alive, descendants, free_address, status_of, wait_until
 from safetensors.numpy import load_file
 
 import loscar
@@ -28,11 +28,6 @@ pytestmark = pytest.mark.timeout(120)
 @pytest.fixture(autouse=True)
 def _in_harness_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(HARNESS)
-
-
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 def worker(processes: Processes, address: str, *options: str, task: str = "tiny_task:Tiny") -> Process:

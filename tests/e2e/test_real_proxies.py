@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 import torch
-from audited_workers import AuditedWorkers, free_address
-from processes import Processes, Server, token_flags
+from audited_workers import AuditedWorkers
+from processes import Processes, Server, free_address, token_flags
 from real_proxies import HIDDEN_HOST, NGINX_DIRECTIVES, RealProxies, RealProxy
 from session_engine import engine_of
 from torch import nn

@@ -6,9 +6,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from audited_workers import free_address
 from paths import HARNESS
-from processes import Process, Processes, Server
+from processes import Process, Processes, Server, free_address
 from safetensors.numpy import load_file
 
 from loscar_core.errors import RunFinishedError

@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from audited_workers import free_address
-from processes import Processes, Server, status_of, wait_until
+from processes import Processes, Server, free_address, status_of, wait_until
 from safetensors.torch import load_file, save_file, save_model
 from torch import nn
 

@@ -6,7 +6,6 @@ import asyncio
 import re
 import shutil
 import signal
-import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +17,7 @@ import pytest
 import torch
 from certificates import make_certificates
 from doc_pages import ROOT, shown_commands
-from processes import DEADLINE_S, Processes, Server, token_flags, wait_until
+from processes import DEADLINE_S, Processes, Server, free_address, token_flags, wait_until
 from session_engine import engine_of
 
 import loscar
@@ -67,12 +66,6 @@ def get_status(address: str, security: ClientSecurity) -> Any:
             await client.close()
 
     return asyncio.run(call())
-
-
-def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 class Member:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from safetensors.numpy import load_file
 
 from loscar.round_record import RoundRecord
@@ -24,11 +23,6 @@ from loscar_lab.simulator.cpu import CpuCosts
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
 from loscar_netem.link_spec import parse_links
-
-
-@pytest.fixture(autouse=True)
-def _one_thread() -> None:
-    torch.set_num_threads(1)
 
 
 def _plan(workers: int = 3, link: str = "none", eval_every: int = 0, **changes: object) -> SimulationPlan:

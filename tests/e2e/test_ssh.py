@@ -9,9 +9,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from audited_workers import free_address
 from paths import HARNESS
-from processes import Processes
+from processes import Processes, free_address
 
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin:/usr/bin")
 

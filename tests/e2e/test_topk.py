@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -14,7 +13,7 @@ import grpc
 import numpy as np
 import pytest
 import torch
-from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
+from processes import DEADLINE_S, Process, Processes, Server, free_address, status_of, wait_until
 from raw_client import NO_BUFFERS, ManualWorker, RawStream, make_engine
 from safetensors.numpy import load_file
 from session_engine import engine_of
@@ -39,12 +38,6 @@ TOPK = (
     "--run-name",
     "largest",
 )
-
-
-def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 def wait_for_rounds(server: Server, rounds: int = 4) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -16,7 +15,7 @@ import numpy as np
 import torch
 from chaos_run.audit import AuditResult, RunRecords, audit
 from chaos_run.audit_log import AuditLog
-from processes import wait_until
+from processes import free_address, wait_until
 from session_engine import engine_of
 
 import loscar
@@ -29,12 +28,6 @@ from loscar_proto.rpc.address import parse_address
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)
 """Run configuration that `AuditedWorkers.server_flags` passes to the server."""
-
-
-def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 class AuditedWorkers:

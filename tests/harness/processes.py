@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -51,6 +52,17 @@ def token_flags(token: str) -> tuple[str, str]:
     if not path.exists():  # A running command may be reading the file.
         path.write_text(token, encoding="utf-8")
     return "--token-file", str(path)
+
+
+def free_port() -> int:
+    """Return a port of 127.0.0.1 on which nothing listens."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+def free_address() -> str:
+    return f"127.0.0.1:{free_port()}"
 
 
 def descendants(pid: int) -> list[psutil.Process]:

@@ -15,9 +15,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from audited_workers import free_address
 from certificates import make_certificates
-from processes import Processes, descendants, kill_tree, wait_until
+from processes import Processes, descendants, free_address, kill_tree, wait_until
 
 NGINX_DIRECTIVES = "client_max_body_size 0; client_body_buffer_size 4m;"
 NGINX_STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")

@@ -7,7 +7,7 @@ tests/FAILURES.md lists all guarantees, including those that other tests cover.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -51,13 +51,6 @@ LINK = "rtt=200ms,rate=20mbit"
 
 SIZES = TransferSizes()
 """Sizes of all runs in this module. One test replaces them to select another memory policy."""
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _restore_num_threads() -> Iterator[None]:
-    before = torch.get_num_threads()
-    yield
-    torch.set_num_threads(before)
 
 
 def make_plan(seed: int, workers: int, duration: str, slowdown: str, links: str) -> SimulationPlan:

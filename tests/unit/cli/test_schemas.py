@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 from jsonschema import Draft202012Validator
 from paths import HARNESS, ROOT
 from processes import Processes, descendants, wait_until
@@ -64,15 +63,11 @@ class RunOutput:
 def runs(tmp_path_factory: pytest.TempPathFactory) -> list[RunOutput]:
     """Outputs of simulated runs, which are faster than the real runs of `real_runs`."""
     directory = tmp_path_factory.mktemp("schemas")
-    threads = torch.get_num_threads()
-    try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.chdir(HARNESS)
-            for kind, flags in SIMULATED.items():
-                assert main(["simulate", *TINY, *flags, "--json", "--output", str(directory / kind)]) == 0
-        return [_read(kind, directory / kind) for kind in SIMULATED]
-    finally:
-        torch.set_num_threads(threads)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(HARNESS)
+        for kind, flags in SIMULATED.items():
+            assert main(["simulate", *TINY, *flags, "--json", "--output", str(directory / kind)]) == 0
+    return [_read(kind, directory / kind) for kind in SIMULATED]
 
 
 @pytest.fixture(scope="module")

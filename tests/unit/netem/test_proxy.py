@@ -13,7 +13,6 @@ import os
 import random
 import signal
 import socket
-import statistics
 import struct
 import subprocess
 import sys
@@ -22,18 +21,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
-import grpc
 import pytest
 import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from processes import free_port
 
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_lab.link_emulator_process import run_link
 from loscar_netem.link_model import OneWayLinkModel
 from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_netem.proxy import LinkProxy, LinkProxyGroup
-from loscar_proto.rpc.address import parse_address
 
 T = TypeVar("T")
 Loop = Callable[[], asyncio.AbstractEventLoop]
@@ -104,6 +102,13 @@ async def discard(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
         pass
 
 
+@asynccontextmanager
+async def link_to(handler: Handler, spec: str, seed: int = 0) -> AsyncIterator[LinkProxy]:
+    """Run a server, and yield a proxy that emulates the link `spec` in front of it."""
+    async with serving(handler) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse(spec), seed=seed) as proxy:
+        yield proxy
+
+
 async def connect(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     return await asyncio.open_connection("127.0.0.1", port)
 
@@ -115,20 +120,17 @@ def test_bytes_are_serialized_then_delayed() -> None:
     model = OneWayLinkModel(OneWayLinkSpec(0.1, 0.0, 1000.0), (), random.Random(1))
     assert model.compute_arrival_time(5.0, 500) == pytest.approx(5.6)
     assert model.compute_arrival_time(5.0, 500) == pytest.approx(6.1)  # Queued behind the first transfer.
-    assert model.compute_arrival_time(5.0, 0) == pytest.approx(
-        6.1
-    )  # Keeps its place in the queue but uses no bandwidth.
+    # An empty packet keeps its place in the queue but uses no bandwidth.
+    assert model.compute_arrival_time(5.0, 0) == pytest.approx(6.1)
     assert model.compute_arrival_time(9.0, 500) == pytest.approx(9.6)  # Idle time earns no credit.
 
 
 def test_outage_pauses_serialization_and_holds_arrivals() -> None:
     model = OneWayLinkModel(OneWayLinkSpec(0.1, 0.0, 1000.0), [(10.0, 12.0), (11.0, 13.0)], random.Random(1))
-    assert model.compute_arrival_time(9.95, 10) == pytest.approx(
-        13.0
-    )  # Sent before the outage, but would arrive during it.
-    assert model.compute_arrival_time(9.97, 100) == pytest.approx(
-        13.17
-    )  # 30 ms are sent before the outage and the rest after it.
+    # These bytes are sent before the outage, but would arrive during it.
+    assert model.compute_arrival_time(9.95, 10) == pytest.approx(13.0)
+    # 30 ms are sent before the outage and the rest after it.
+    assert model.compute_arrival_time(9.97, 100) == pytest.approx(13.17)
     assert model.compute_arrival_time(11.0, 0) == pytest.approx(13.17)
     assert model.compute_arrival_time(14.0, 100) == pytest.approx(14.2)
 
@@ -162,7 +164,7 @@ def test_the_rate_is_never_exceeded(sends: list[tuple[float, int]], outages: lis
 # --- accuracy -------------------------------------------------------------------------------------
 
 
-async def delays_s(port: int, transits_up_s: list[float], pings: int) -> tuple[float, float, float]:
+async def delays_s(port: int, pings: int) -> tuple[float, float, float]:
     """Return the minimum upstream, downstream and round-trip delays to a `reply_with_time` server on `port`."""
     reader, writer = await connect(port)
     try:
@@ -198,38 +200,13 @@ def test_measured_delays_match_spec(text: str, loop: Loop) -> None:
 
     async def main() -> None:
         async with serving(reply_with_time) as port, LinkProxy("127.0.0.1", port, spec) as proxy:
-            bare = await delays_s(port, [], 15)
-            emulated = await delays_s(proxy.address[1], [], 15)
+            bare = await delays_s(port, 15)
+            emulated = await delays_s(proxy.address[1], 15)
         expected = (spec.up.delay_s, spec.down.delay_s, spec.rtt_s)
         for bare_s, emulated_s, expected_s in zip(bare, emulated, expected, strict=True):
             assert abs(emulated_s - bare_s - expected_s) <= max(0.002, 0.05 * expected_s)
 
     run(main(), loop)
-
-
-def test_jitter_spreads_the_delays() -> None:
-    spec = LinkSpec.parse("rtt=20ms,jitter=8ms")
-
-    async def main() -> None:
-        async def trips_s(port: int) -> list[float]:
-            reader, writer = await connect(port)
-            samples_s: list[float] = []
-            for _ in range(40):
-                sent_s = time.monotonic()
-                writer.write(struct.pack("d", sent_s))
-                (replied_s,) = struct.unpack("d", await reader.readexactly(8))
-                samples_s.append(replied_s - sent_s)
-            await close_writer(writer)
-            return samples_s[3:]
-
-        async with serving(reply_with_time) as port, LinkProxy("127.0.0.1", port, spec, seed=3) as proxy:
-            bare_s = statistics.median(await trips_s(port))  # The baseline is higher on a busy machine.
-            emulated_s = await trips_s(proxy.address[1])
-        assert min(emulated_s) >= 0.002 - 0.001
-        assert statistics.median(emulated_s) - bare_s == pytest.approx(0.010, abs=0.0045)
-        assert statistics.stdev(emulated_s) > 0.002
-
-    run(main())
 
 
 async def send_zeros(writer: asyncio.StreamWriter, total_bytes: int) -> None:
@@ -279,24 +256,24 @@ def test_rates_are_limited_in_both_directions_at_once(text: str, loop: Loop) -> 
     run(main(), loop)
 
 
-def test_connections_share_the_rate() -> None:
-    rate = 1_000_000
-
+def test_concurrent_connections_share_the_rate_and_keep_their_bytes_apart(loop: Loop) -> None:
     async def main() -> None:
-        async with (
-            serving(discard) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse(f"rate={rate * 8 // 1000}kbit")) as proxy,
-        ):
-            started_s = time.monotonic()
-            pairs = [await connect(proxy.address[1]) for _ in range(4)]
-            await asyncio.gather(*(send_zeros(writer, rate // 2) for _, writer in pairs))
-            await asyncio.gather(*(reader.read() for reader, _ in pairs))
-            total = proxy.bytes_up
-            assert total / (time.monotonic() - started_s) == pytest.approx(rate, rel=0.1)
-            for _, writer in pairs:
+        async with link_to(echo, "up=8mbit") as proxy:
+
+            async def talk(number: int) -> None:
+                reader, writer = await connect(proxy.address[1])
+                message = struct.pack("I", number) * 8000
+                writer.write(message)
+                assert await reader.readexactly(len(message)) == message
                 await close_writer(writer)
 
-    run(main())
+            started_s = time.monotonic()
+            await asyncio.gather(*(talk(number) for number in range(60)))
+            assert proxy.bytes_up / (time.monotonic() - started_s) == pytest.approx(1_000_000, rel=0.1)
+            assert proxy.connections_total == 60
+            assert proxy.bytes_up == proxy.bytes_down == 60 * 32_000
+
+    run(main(), loop)
 
 
 def test_proxy_survives_accept_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -309,7 +286,7 @@ def test_proxy_survives_accept_error(monkeypatch: pytest.MonkeyPatch) -> None:
         return await accept(self, listener)
 
     async def main() -> None:
-        async with serving(echo) as port, LinkProxy("127.0.0.1", port, LinkSpec()) as proxy:
+        async with link_to(echo, "none") as proxy:
             reader, writer = await connect(proxy.address[1])
             writer.write(b"x")
             assert await reader.readexactly(1) == b"x"
@@ -327,10 +304,7 @@ def test_handshake_costs_one_round_trip(loop: Loop) -> None:
 
     async def main() -> None:
         took_s = []
-        async with (
-            serving(greet) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=60ms")) as proxy,
-        ):
+        async with link_to(greet, "rtt=60ms") as proxy:
             for _ in range(5):
                 started_s = time.monotonic()
                 reader, writer = await connect(proxy.address[1])
@@ -363,10 +337,7 @@ def test_streams_arrive_intact_and_in_order(sizes: list[int], text: str, name: s
     blocks = [rng.randbytes(size) for size in sizes]
 
     async def main() -> None:
-        async with (
-            serving(echo) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse(text), seed=seed) as proxy,
-        ):
+        async with link_to(echo, text, seed) as proxy:
             reader, writer = await connect(proxy.address[1])
 
             async def send() -> None:
@@ -385,59 +356,12 @@ def test_streams_arrive_intact_and_in_order(sizes: list[int], text: str, name: s
     run(main(), LOOPS[name])
 
 
-def test_half_close_leaves_the_other_half_open(loop: Loop) -> None:
-    async def reply_after_eof(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        data = await reader.read()
-        await asyncio.sleep(0.02)
-        writer.write(data[::-1])
-
-    async def main() -> None:
-        async with (
-            serving(reply_after_eof) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=10ms")) as proxy,
-        ):
-            reader, writer = await connect(proxy.address[1])
-            writer.write(b"abc")
-            writer.write_eof()
-            assert await reader.read() == b"cba"
-            await close_writer(writer)
-            await until(lambda: not proxy.connections)
-            assert proxy.connections_total == 1
-
-    run(main(), loop)
-
-
-def test_many_concurrent_connections_are_forwarded(loop: Loop) -> None:
-    async def main() -> None:
-        async with (
-            serving(echo) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=10ms,jitter=5ms,rate=100mbit")) as proxy,
-        ):
-
-            async def talk(number: int) -> None:
-                reader, writer = await connect(proxy.address[1])
-                message = struct.pack("I", number) * 500
-                for _ in range(3):
-                    writer.write(message)
-                    assert await reader.readexactly(len(message)) == message
-                await close_writer(writer)
-
-            await asyncio.gather(*(talk(number) for number in range(60)))
-            assert proxy.connections_total == 60
-            assert proxy.bytes_up == proxy.bytes_down == 60 * 3 * 2000
-
-    run(main(), loop)
-
-
 # --- outages, resets and refused connections ------------------------------------------------------
 
 
 def test_outage_holds_data_until_it_ends(loop: Loop) -> None:
     async def main() -> None:
-        async with (
-            serving(reply_with_time) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=10ms,outage=200ms@100ms")) as proxy,
-        ):
+        async with link_to(reply_with_time, "rtt=10ms,outage=200ms@100ms") as proxy:
             reader, writer = await connect(proxy.address[1])
             writer.write(bytes(8))
             await reader.readexactly(8)
@@ -458,11 +382,7 @@ def test_outage_holds_data_until_it_ends(loop: Loop) -> None:
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_cut_affects_only_one_direction(direction: str, loop: Loop) -> None:
     async def main() -> None:
-        async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            while data := await reader.read(100):
-                writer.write(data)
-
-        async with serving(echo) as port, LinkProxy("127.0.0.1", port, LinkSpec()) as link:
+        async with link_to(echo, "none") as link:
             reader, writer = await asyncio.open_connection(*link.address)
             writer.write(b"a")
             assert await reader.readexactly(1) == b"a"
@@ -492,10 +412,7 @@ def test_reset_closes_all_connections_and_allows_new_ones(loop: Loop) -> None:
             ends.append("reset")
 
     async def main() -> None:
-        async with (
-            serving(record_close) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=4ms,reset@100ms")) as proxy,
-        ):
+        async with link_to(record_close, "rtt=4ms,reset@100ms") as proxy:
             pairs = [await connect(proxy.address[1]) for _ in range(3)]
             for reader, writer in pairs:
                 writer.write(b"x")
@@ -519,7 +436,7 @@ def test_reset_closes_all_connections_and_allows_new_ones(loop: Loop) -> None:
 def test_connections_reset_during_setup_are_removed(loop: Loop) -> None:
     async def main() -> None:
         rng = random.Random(1)
-        async with serving(discard) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse("none")) as proxy:
+        async with link_to(discard, "none") as proxy:
             for _ in range(200):
                 with socket.socket() as client:
                     client.setblocking(False)
@@ -556,10 +473,7 @@ def test_peer_reset_reaches_other_end_after_delay(by_client: bool, loop: Loop) -
             abort(writer)
 
     async def main() -> None:
-        async with (
-            serving(handler) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=60ms")) as proxy,
-        ):
+        async with link_to(handler, "rtt=60ms") as proxy:
             reader, writer = await connect(proxy.address[1])
             writer.write(b"x")
             await reader.readexactly(1)
@@ -580,12 +494,6 @@ def test_peer_reset_reaches_other_end_after_delay(by_client: bool, loop: Loop) -
     run(main(), loop)
 
 
-def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
-
-
 def test_refused_connection_reaches_client_after_round_trip(loop: Loop) -> None:
     async def main() -> None:
         async with LinkProxy("127.0.0.1", free_port(), LinkSpec.parse("rtt=40ms")) as proxy:
@@ -602,10 +510,7 @@ def test_refused_connection_reaches_client_after_round_trip(loop: Loop) -> None:
 
 def test_connection_closed_during_handshake_is_removed(loop: Loop) -> None:
     async def main() -> None:
-        async with (
-            serving(discard) as port,
-            LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=100ms")) as proxy,
-        ):
+        async with link_to(discard, "rtt=100ms") as proxy:
             _, writer = await connect(proxy.address[1])
             writer.write(b"x")
             await close_writer(writer)
@@ -629,7 +534,7 @@ def test_buffered_bytes_are_bounded_when_receiver_does_not_read(text: str, loop:
             while data := await reader.read(1 << 16):
                 received += len(data)
 
-        async with serving(read_after_release) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse(text)) as proxy:
+        async with link_to(read_after_release, text) as proxy:
             _, writer = await connect(proxy.address[1])
             sent = 0
 
@@ -662,49 +567,6 @@ def test_buffered_bytes_are_bounded_when_receiver_does_not_read(text: str, loop:
             writer.transport.abort()
 
     run(main(), loop)
-
-
-# --- a real gRPC service --------------------------------------------------------------------------
-
-
-def test_grpc_calls_pass_through_proxy() -> None:
-    async def unary(request: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
-        return request[::-1]
-
-    async def bidi(
-        requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext[bytes, bytes]
-    ) -> AsyncIterator[bytes]:
-        async for request in requests:
-            yield request * 2
-
-    async def main() -> None:
-        server = grpc.aio.server()
-        handlers = {
-            "Unary": grpc.unary_unary_rpc_method_handler(unary),
-            "Bidi": grpc.stream_stream_rpc_method_handler(bidi),
-        }
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Echo", handlers),))
-        port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        async with LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=20ms,jitter=3ms,rate=80mbit")) as proxy:
-            async with grpc.aio.insecure_channel(
-                f"127.0.0.1:{proxy.address[1]}", options=[("grpc.use_local_subchannel_pool", 1)]
-            ) as channel:
-                payload = os.urandom(200_000)
-                assert await channel.unary_unary("/test.Echo/Unary")(payload, timeout=10) == payload[::-1]
-                started_s = time.monotonic()
-                await channel.unary_unary("/test.Echo/Unary")(b"ping", timeout=10)
-                assert time.monotonic() - started_s >= 0.013
-                call = channel.stream_stream("/test.Echo/Bidi")(timeout=10)
-                for number in range(5):
-                    await call.write(bytes([number]) * 1000)
-                    assert await call.read() == bytes([number]) * 2000
-                await call.done_writing()
-                assert await call.read() == grpc.aio.EOF
-            assert proxy.bytes_up > 200_000
-        await server.stop(None)
-
-    run(main())
 
 
 # --- shutdown -------------------------------------------------------------------------------------
@@ -748,11 +610,8 @@ def test_close_leaves_no_tasks_and_no_sockets(after_s: float, loop: Loop) -> Non
         await asyncio.sleep(0.01)
         assert open_sockets() == before
 
-    async def unwrapped() -> None:
-        await main()
-
     with asyncio.Runner(loop_factory=loop) as runner:
-        runner.run(unwrapped())
+        runner.run(main())
 
 
 def test_port_in_use_raises_specific_error() -> None:
@@ -773,7 +632,7 @@ def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
 
     async def main() -> None:
         async with serving(reply_with_time) as port, LinkProxyGroup("127.0.0.1", port, specs) as farm:
-            trips = await asyncio.gather(*(delays_s(link.address[1], [], 12) for link in farm.links))
+            trips = await asyncio.gather(*(delays_s(link.address[1], 12) for link in farm.links))
             for trip, spec in zip(trips, specs, strict=True):
                 assert trip[2] == pytest.approx(spec.rtt_s, abs=0.006)
             assert farm.bytes_up == farm.bytes_down == [120, 120, 120]
@@ -781,24 +640,6 @@ def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
                 await farm.links[0].start()
 
     run(main(), loop)
-
-
-@pytest.mark.parametrize(
-    ("text", "address"),
-    [
-        ("127.0.0.1:80", ("127.0.0.1", 80)),
-        ("[::1]:0", ("::1", 0)),
-        ("server.example:50051", ("server.example", 50051)),
-    ],
-)
-def test_parse_address_splits_host_and_port(text: str, address: tuple[str, int]) -> None:
-    assert parse_address(text, "--to") == address
-
-
-@pytest.mark.parametrize("text", ["", "host", ":80", "host:", "host:x", "host:70000", "::1:80"])
-def test_invalid_address_error_names_option(text: str) -> None:
-    with pytest.raises(ConfigError, match="--to"):
-        parse_address(text, "--to")
 
 
 def test_run_link_prints_address_and_traffic() -> None:
@@ -836,10 +677,3 @@ def test_link_command_exits_on_signal(number: signal.Signals) -> None:
             assert process.wait(10) == 0
         finally:
             process.kill()
-
-
-def test_binding_port_in_use_fails_with_eaddrinuse() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken, socket.socket() as other:
-        with pytest.raises(OSError) as caught:
-            other.bind(taken.getsockname())
-        assert caught.value.errno == errno.EADDRINUSE

@@ -11,7 +11,6 @@ import os
 import resource
 import shutil
 import signal
-import socket
 import sys
 import threading
 import time
@@ -26,7 +25,7 @@ import numpy as np
 import pytest
 import torch
 from cluster import RUN_ID, Cluster
-from processes import DEADLINE_S, Processes, Server, status_of, wait_until
+from processes import DEADLINE_S, Processes, Server, free_port, status_of, wait_until
 from safetensors.numpy import save
 from scripted_server import ScriptedServer
 from session_engine import engine_of
@@ -896,12 +895,6 @@ def test_run_finishes_only_after_final_checkpoint_is_written(tmp_path: Path, mon
         await process.close()
 
     asyncio.run(scenario())
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 @pytest.mark.slow

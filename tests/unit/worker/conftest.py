@@ -5,12 +5,11 @@ from __future__ import annotations
 import gzip
 import os
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 
 # For each dataset, a file whose presence shows that the dataset is available.
 MARKER_FILES = {
@@ -37,14 +36,6 @@ def real_data() -> Callable[[str], Path]:
         return directory
 
     return find
-
-
-@pytest.fixture(autouse=True)
-def _one_thread() -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
 
 
 def write(path: Path, data: bytes) -> Path:
