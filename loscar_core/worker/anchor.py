@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
@@ -26,6 +27,7 @@ from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.current_round import WorkerRound
+from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 
 CHECKSUM_BLOCK_SIZE = 1 << 20
@@ -56,6 +58,27 @@ class UnreadParameters:
 
     checksum: int
     read: Callable[[], Floats]
+
+
+class AnchorReader:
+    """Reads a range of the anchor's values in any thread, without access to the engine or to the anchor's other state.
+
+    A copy of the range would take the memory that bfloat16 differences are meant to save. The reader therefore shares
+    `vector`, which an initialized worker only changes in place. No lock is needed: every change of the range causes an
+    update of the model, and the I/O thread never sends a snapshot that lacks such an update.
+    """
+
+    def __init__(self, vector: Floats, coordinates: slice, rounder: LowPrecisionRounder) -> None:
+        self._vector = weakref.ref(vector)  # Unused readers must not keep the model in memory after the run.
+        self._coordinates = coordinates
+        self._rounder = rounder
+
+    def __call__(self, positions: slice) -> Floats:
+        """Return the values at `positions` of the range, rounded to the model's precision. They may be a view."""
+        vector = self._vector()
+        assert vector is not None, "the anchor was freed"
+        coordinates = slice_indexer(self._coordinates, positions)
+        return self._rounder.rounded(coordinates, vector[coordinates])
 
 
 @dataclass

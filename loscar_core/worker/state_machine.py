@@ -18,7 +18,7 @@ The engine coordinates these components, none of which calls it back:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -31,7 +31,7 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound
-from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
+from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     AggregateChunk,
@@ -63,7 +63,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
-from loscar_core.worker.anchor import Anchor, AnchorStatus, UnreadParameters
+from loscar_core.worker.anchor import Anchor, AnchorReader, AnchorStatus, UnreadParameters
 from loscar_core.worker.catch_up import IncomingSnapshot, SnapshotReceiver, snapshot_chunks
 from loscar_core.worker.contribution_builder import ContributionBuilder
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
@@ -434,16 +434,11 @@ class WorkerStateMachine:
             return [RunEnded(self.anchor.vector, self.anchor.buffers)]
         return [RunEnded(None, None)]
 
-    def anchor_reader(self, plan: RoundPlan) -> Callable[[slice], Floats] | None:
-        """Return a function that reads the global model, so that local values can be stored as a bfloat16
-        difference.
-
-        The function maps a slice of the round's values to the global model's values there, rounded to the model's
-        precision. Any thread may call this method and the function: if the global model changes in the meantime,
-        `make_contribution` rejects the outdated difference.
+    def anchor_reader(self, plan: RoundPlan) -> AnchorReader | None:
+        """Return a reader of the global model at the round's coordinates, to store a snapshot as a bfloat16 difference.
 
         Returns:
-            The function, or None if the local values must be stored as float32: if the model is not very large, if
+            The reader, or None if the local values must be stored as float32: if the model is not very large, if
                 the round's coordinates are not contiguous, or if the round ends training, since no later round would
                 send the rounding error.
         """
@@ -453,12 +448,7 @@ class WorkerStateMachine:
         indexer = plan.indexer(config.seed, self.anchor.vector.size)
         if not isinstance(indexer, slice):
             return None
-
-        def read(positions: slice) -> Floats:
-            coordinates = slice_indexer(indexer, positions)
-            return self.builder.rounder.rounded(coordinates, self.anchor.vector[coordinates])
-
-        return read
+        return AnchorReader(self.anchor.vector, indexer, self.builder.rounder)
 
     def make_contribution(
         self,

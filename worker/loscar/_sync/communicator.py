@@ -43,7 +43,7 @@ from loscar_core.protocol.global_model_replica import Floats, read_only_view, sl
 from loscar_core.protocol.messages import WorkerMessage
 from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.worker.checkpoint import SavedWorker, export_worker, import_worker
+from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
@@ -59,7 +59,7 @@ from loscar_core.worker.effects import (
 )
 from loscar_core.worker.encoded_vector import EncodedVector
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto.formats.checkpoint import encode_worker_state
+from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 from loscar_proto.system.plugins import load_method
 
 EMPTY_SELECTION = PreparedSelection(0, ())
@@ -248,6 +248,7 @@ class Communicator:
     def free_global_model(self) -> None:
         """Free this worker's copy of the global model. Call this only after the connection has closed."""
         self.mailbox.run_end = None
+        self._awaiting_copies.clear()  # Finishing a copy may read the global model.
         self._engine.anchor.free_parameters()
 
     def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
@@ -260,9 +261,15 @@ class Communicator:
             return None
         return encode_worker_state(export_worker(self._engine))
 
-    def import_state(self, saved: SavedWorker, frozen_fingerprints: Sequence[Sequence[Any]], steps: int) -> None:
-        """Restore the engine's state before it connects. The other arguments describe the model when it was saved."""
+    def import_state(
+        self, arrays: Mapping[str, NDArray[Any]], frozen_fingerprints: Sequence[Sequence[Any]], steps: int
+    ) -> Floats:
+        """Restore a result of `export_state` before connecting, and return the buffers of its global model.
+
+        `frozen_fingerprints` and `steps` describe the local model at the time of saving.
+        """
         engine = self._engine
+        saved = decode_worker_state(arrays, engine.sizes)
         run_layout = saved.state.layout
         # Training may have changed frozen tensors since the run began, so compare them with their saved fingerprints.
         frozen = tuple(
@@ -274,6 +281,7 @@ class Communicator:
         import_worker(engine, saved)
         engine.builder.unsent_steps.restart(steps)
         self.publish_status()
+        return engine.anchor.buffers
 
     def poll_host_copies(self) -> None:
         """Run the callbacks whose GPU-to-host copies have completed, and poll again later if any remain."""

@@ -34,11 +34,9 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.shard import Shard
-from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.worker.anchor import UnreadParameters
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
-from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
 
 JOIN_POLL_INTERVAL_S = 0.1
@@ -330,9 +328,9 @@ class ServerGroup:
         steps = self.stats.steps = state_dict["steps"]
         global_buffers = []
         for sync, tensors in zip(self.model_syncs, shards, strict=True):
-            saved = decode_worker_state({name: tensor.numpy() for name, tensor in tensors.items()}, TransferSizes())
-            global_buffers.append(saved.state.replica.buffers)
-            call_on_io_thread(partial(sync.communicator.import_state, saved, state_dict["frozen"], steps))
+            arrays = {name: tensor.numpy() for name, tensor in tensors.items()}
+            load = partial(sync.communicator.import_state, arrays, state_dict["frozen"], steps)
+            global_buffers.append(call_on_io_thread(load))
         self.flat_model.load_parameters(state_dict["local_parameters"].numpy())
         self.flat_model.buffers.load(state_dict["local_buffers"].numpy(), global_values=global_buffers[0])
 
