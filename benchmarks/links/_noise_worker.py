@@ -29,7 +29,7 @@ def main(address: str, index: str, parameters: str, max_bandwidth: str | None = 
     print("ready", flush=True)
     sys.stdin.readline()
     started_s = time.monotonic()
-    with join(address, model, name=f"w{index}", max_bandwidth=max_bandwidth) as session:
+    with join(address, model, name=f"w{index}", network=loscar.NetworkOptions(max_bandwidth=max_bandwidth)) as session:
         print("joined", flush=True)
         while not session.finished:
             model[0].data.add_(noise)

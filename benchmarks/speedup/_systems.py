@@ -275,7 +275,9 @@ class Loscar(Alone):
         import loscar
 
         super().__init__(node, *args)
-        self._session = loscar.join(node.server, self.model, name=f"machine{node.number}", insecure=True)
+        self._session = loscar.join(
+            node.server, self.model, name=f"machine{node.number}", network=loscar.NetworkOptions(insecure=True)
+        )
 
     def update(self, loss: Tensor) -> None:
         super().update(loss)

@@ -23,7 +23,7 @@ DENSE_ROUNDS = ("--selection", "all", "--wire-dtype", "float32", "--sync-interva
 WORKER = """
 import sys, time, torch, loscar
 model = torch.nn.ParameterList([torch.randn(int(sys.argv[2]))])
-with loscar.join(sys.argv[1], model, max_bandwidth=sys.argv[3] or None) as session:
+with loscar.join(sys.argv[1], model, network=loscar.NetworkOptions(max_bandwidth=sys.argv[3] or None)) as session:
     while not session.finished:
         model[0].data.add_(0.01)
         session.step()
@@ -63,7 +63,9 @@ def test_limit_of_a_worker_applies_to_its_download_of_the_model(processes: Proce
     wait_until(lambda: status_of(server.address).phase == "running", "the start of the run")
     sent_before = status_of(server.address).bytes_out
     started_s = time.monotonic()
-    with loscar.join(server.address, nn.ParameterList([torch.zeros(2_000_000)]), max_bandwidth=LIMIT) as session:
+    with loscar.join(
+        server.address, nn.ParameterList([torch.zeros(2_000_000)]), network=loscar.NetworkOptions(max_bandwidth=LIMIT)
+    ) as session:
         elapsed_s = time.monotonic() - started_s
         session.close()
     # The last window of about a second is not waited for.

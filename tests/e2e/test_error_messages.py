@@ -137,7 +137,11 @@ def test_certificate_that_is_not_yet_valid_suggests_checking_the_clock(processes
     message = error_cause(status, 11)
     assert message.startswith("the server's certificate is not valid yet: is this machine's clock right? ("), message
     with pytest.raises(AuthenticationError, match="is this machine's clock right"):
-        loscar.join(server.address, nn.Linear(2, 2), tls_ca=str(tmp_path / "ca.pem"), connect_timeout_s=20.0)
+        loscar.join(
+            server.address,
+            nn.Linear(2, 2),
+            network=loscar.NetworkOptions(tls_ca=str(tmp_path / "ca.pem"), connect_timeout_s=20.0),
+        )
 
 
 # --- Ports ---

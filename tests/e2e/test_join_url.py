@@ -302,7 +302,7 @@ def test_impostor_receives_no_data(
     monkeypatch.setenv("LOSCAR_TOKEN", "mine")
     for call in (
         lambda: get_status(join_url),
-        lambda: loscar.join(join_url, torch.nn.Linear(3, 2), connect_timeout_s=600),
+        lambda: loscar.join(join_url, torch.nn.Linear(3, 2), network=loscar.NetworkOptions(connect_timeout_s=600)),
     ):
         with pytest.raises(JoinUrlError, match="a certificate that does not match the join URL: it is"):
             call()
@@ -319,7 +319,7 @@ def test_impostor_receives_data_without_the_fingerprint_check(
     join_url = join_url_for(right, fake_server.address)
     monkeypatch.setattr(channel, "compute_fingerprint", lambda _: JoinUrl.parse(join_url).fingerprint)
     with pytest.raises(ConnectError):
-        loscar.join(join_url, torch.nn.Linear(3, 2), connect_timeout_s=1)
+        loscar.join(join_url, torch.nn.Linear(3, 2), network=loscar.NetworkOptions(connect_timeout_s=1))
     wait_until(lambda: any(fake_server.received), "the impostor receives data")
 
 
@@ -435,6 +435,6 @@ def test_interrupt_does_not_wait_for_an_unresponsive_address(
 
         threading.Thread(target=interrupt, daemon=True).start()
         with pytest.raises((KeyboardInterrupt, LoscarError)):
-            loscar.join(join_url, torch.nn.Linear(3, 2), connect_timeout_s=3600)
+            loscar.join(join_url, torch.nn.Linear(3, 2), network=loscar.NetworkOptions(connect_timeout_s=3600))
         assert "did not close" not in caplog.text
         accepted[0].close()

@@ -12,6 +12,7 @@ from audited_workers import AuditedWorkers, open_audited_workers
 from processes import Processes, Server, free_address, status_of, token_flags, wait_until
 from session_engine import engine_of
 
+import loscar
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.event_log import read_events
 
@@ -165,7 +166,7 @@ def test_server_without_an_active_run_exits_on_the_first_signal(processes: Proce
 @pytest.mark.slow
 def test_ctrl_c_pauses_the_run_and_stop_ends_it(processes: Processes, crew: AuditedWorkers) -> None:
     first = processes.server(*crew.server_flags, "--min-workers", "1", *token_flags("t"))
-    crew.join({"w0": first.address}, token="t")
+    crew.join({"w0": first.address}, network=loscar.NetworkOptions(token="t"))
     crew.train_until(lambda: len(events(crew, "round")) > 2, "rounds advance")
     first.signal(signal.SIGINT)
     assert first.wait() == PAUSED

@@ -111,7 +111,7 @@ def test_run_through_tls_proxy_survives_server_restart(
     monkeypatch.setenv("SSL_CERT_FILE", str(proxies.ca))
     proxy = TLS_PROXIES[name](proxies, run.upstream)
     run.start_server(*token_flags("secret"))
-    run.join(proxy.address, token="secret", tls_ca="system")
+    run.join(proxy.address, network=loscar.NetworkOptions(token="secret", tls_ca="system"))
     run.stop_server()
     run.start_server()
     run.finish(reconnects=1)
@@ -132,7 +132,7 @@ def test_run_with_join_url_through_tcp_proxy_survives_server_restart(
 def test_reload_of_proxy_costs_no_reconnect(name: str, run: ProxiedRun, proxies: RealProxies) -> None:
     run.start_server(*token_flags("secret"))
     proxy = TLS_PROXIES[name](proxies, run.upstream)
-    run.join(proxy.address, token="secret", tls_ca=proxies.ca)
+    run.join(proxy.address, network=loscar.NetworkOptions(token="secret", tls_ca=proxies.ca))
     proxy.reload()
     run.finish()
 
@@ -142,7 +142,7 @@ def test_404_during_server_restart_is_retried(
 ) -> None:
     proxy = proxies.nginx_grpc(run.upstream)
     run.start_server(*token_flags("secret"))
-    run.join(proxy.address, token="secret", tls_ca=proxies.ca)
+    run.join(proxy.address, network=loscar.NetworkOptions(token="secret", tls_ca=proxies.ca))
     proxies.set_nginx_route(enabled=False)
     run.stop_server()
     run.workers.train_until(lambda: caplog.text.count("(HTTP 404)") >= 2, "both workers report the status")
@@ -160,7 +160,11 @@ def test_run_with_join_url_through_squid_that_alone_resolves_the_server(
         monkeypatch.setenv("grpc_proxy", f"http://{proxies.squid(port, Path(public_directory)).address}")
         join_url = run.start_server_with_join_url(HIDDEN_HOST)
         with pytest.raises(loscar.ConnectError, match=r"does not allow this host or port \(HTTP 403\)"):
-            loscar.join(join_url.replace(f":{port}/", ":1/"), nn.Linear(2, 2), connect_timeout_s=1)
+            loscar.join(
+                join_url.replace(f":{port}/", ":1/"),
+                nn.Linear(2, 2),
+                network=loscar.NetworkOptions(connect_timeout_s=1),
+            )
         run.join(join_url)
         run.stop_server()
         run.start_server()
@@ -175,7 +179,7 @@ def test_run_with_join_url_through_tinyproxy_with_login(
     for user_info in ("", "anna:wrong@"):
         monkeypatch.setenv("grpc_proxy", f"http://{user_info}{proxy.address}")
         with pytest.raises(loscar.ConnectError, match="requires a valid user name and password"):
-            loscar.join(join_url, nn.Linear(2, 2), connect_timeout_s=1)
+            loscar.join(join_url, nn.Linear(2, 2), network=loscar.NetworkOptions(connect_timeout_s=1))
     monkeypatch.setenv("grpc_proxy", f"http://anna:sesame@{proxy.address}")
     run.join(join_url)
     run.finish()
@@ -229,7 +233,7 @@ import logging, sys, time, torch, loscar
 logging.basicConfig(level=logging.INFO)
 address, ca, name, output = sys.argv[1:]
 model = torch.nn.ParameterList([torch.randn(3_000_000)])
-with loscar.join(address, model, name=name, token="secret", tls_ca=ca) as session:
+with loscar.join(address, model, name=name, network=loscar.NetworkOptions(token="secret", tls_ca=ca)) as session:
     torch.save(model[0].detach().clone(), f"{output}.first")
     while not session.finished:
         model[0].data += 1

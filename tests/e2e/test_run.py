@@ -246,7 +246,7 @@ def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
 def test_status_of_a_live_server(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--density", "0.5", *token_flags("secret"), "--rounds", "5")
     task = load_task("tiny_task:Tiny")
-    with loscar.join(server.address, task.make_model(0), name="me", token="secret"):
+    with loscar.join(server.address, task.make_model(0), name="me", network=loscar.NetworkOptions(token="secret")):
         as_json = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN="secret")
         plain = processes.loscar("status", "--server", server.address, *token_flags("secret"))
         assert as_json.wait() == plain.wait() == 0

@@ -163,7 +163,7 @@ def test_token_stays_out_of_command_lines_and_logs(
     status = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN=secret)
     assert secret not in " ".join(psutil.Process(server.pid).cmdline())
     stranger = processes.loscar("status", "--server", server.address, *token_flags("wrong"))
-    member = Member(server.address, token=secret)
+    member = Member(server.address, network=loscar.NetworkOptions(token=secret))
     member.train_until(lambda: member.round > 2, "the worker trains")
     member.session.close()
     assert status.wait() == 0, status.err
@@ -223,9 +223,13 @@ def test_worker_fails_immediately_on_an_invalid_server_certificate(processes: Pr
     """If the server merely closes the connection, the worker retries until its timeout."""
     server = processes.server(*FLAGS, *as_server(pki / "expired"))
     with pytest.raises(AuthenticationError, match="expired"):
-        loscar.join(server.address, torch.nn.Linear(3, 2), tls_ca=pki / "good" / "ca.pem", connect_timeout_s=600)
+        loscar.join(
+            server.address,
+            torch.nn.Linear(3, 2),
+            network=loscar.NetworkOptions(tls_ca=pki / "good" / "ca.pem", connect_timeout_s=600),
+        )
     with pytest.raises(ConnectError, match=r"no server at .* within 1 s: .* it may require TLS") as forgotten:
-        loscar.join(server.address, torch.nn.Linear(3, 2), connect_timeout_s=1)
+        loscar.join(server.address, torch.nn.Linear(3, 2), network=loscar.NetworkOptions(connect_timeout_s=1))
     assert "add --tls-ca" in forgotten.value.hint
 
 
@@ -239,7 +243,7 @@ def test_worker_reconnects_under_tls(processes: Processes, pki: Path) -> None:
 
     server = start("secret")
     ca = pki / "good" / "ca.pem"
-    member = Member(listen, token="secret", tls_ca=ca)
+    member = Member(listen, network=loscar.NetworkOptions(token="secret", tls_ca=ca))
     member.train_until(lambda: member.round >= 3, "rounds")
     server.signal(signal.SIGKILL)
     server.wait()
@@ -326,7 +330,7 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     servers = f"localhost:1,{free_address()}"  # The second address counts as remote.
 
     def join(**security: Any) -> None:
-        loscar.join(servers, torch.nn.Linear(3, 2), connect_timeout_s=0, **security)
+        loscar.join(servers, torch.nn.Linear(3, 2), network=loscar.NetworkOptions(connect_timeout_s=0, **security))
 
     with pytest.raises(ConfigError, match=r"sent to 127.0.0.1 in plain text: give --tls-ca, or --insecure to allow"):
         join(token="t")

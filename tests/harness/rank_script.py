@@ -181,7 +181,7 @@ def errors(server: str) -> None:
     check_rank_mismatch(server)
     if RANK == 0:
         with pytest.raises(loscar.ConfigError, match="but not all ranks of its worker do"):
-            loscar.join(server, model_of(0), connect_timeout_s=1)
+            loscar.join(server, model_of(0), network=loscar.NetworkOptions(connect_timeout_s=1))
 
 
 def pieces(server: str) -> None:

@@ -76,7 +76,9 @@ def plain_worker(server: Server, model: nn.Module, net: Net, name: str, step_s: 
     """Train in a plain loop until the run finishes."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     batches = list(DataLoader(Samples(), 4))
-    with loscar.join(server.address, model, name=name, connect_timeout_s=15, server_timeout_s=5) as session:
+    with loscar.join(
+        server.address, model, name=name, network=loscar.NetworkOptions(connect_timeout_s=15, server_timeout_s=5)
+    ) as session:
         while not session.finished:
             net(**batches[session.steps % BATCHES])["loss"].backward()
             optimizer.step()

@@ -43,7 +43,7 @@ def test_run_name_is_a_name_or_the_id_of_a_session(processes: Processes) -> None
         {"name": 7},
         {"slot": "0"},
         {"slot": -1},
-        {"connect_timeout_s": "1m"},
+        {"network": {"connect_timeout_s": 60}},
         {"sync_interval_s": -1},
         {"project": "clamp"},
         {"metadata": {1: 2}},
@@ -53,6 +53,11 @@ def test_run_name_is_a_name_or_the_id_of_a_session(processes: Processes) -> None
 def test_invalid_argument_is_named_before_connecting(invalid: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(invalid))):
         loscar.join("127.0.0.1:1", nn.Linear(2, 1), **invalid)
+
+
+def test_invalid_network_option_is_named_before_connecting() -> None:
+    with pytest.raises(ConfigError, match="connect_timeout_s"):
+        loscar.join("127.0.0.1:1", nn.Linear(2, 1), network=loscar.NetworkOptions(connect_timeout_s="1m"))
 
 
 def test_sync_interval_of_zero_overrides_the_servers() -> None:
@@ -66,8 +71,14 @@ def test_second_join_keeps_sessions_that_are_in_use(processes: Processes) -> Non
     server = processes.server("--min-workers", "1", "--worker-timeout", "1000s")
     with ThreadPoolExecutor(1) as pool:
         of_other_thread = pool.submit(loscar.join, server.address, nn.Linear(2, 1)).result()
-        with loscar.join(server.address, nn.Linear(2, 1), connect_timeout_s=20) as in_block:
-            sessions = [of_other_thread, in_block, loscar.join(server.address, nn.Linear(2, 1), connect_timeout_s=20)]
+        with loscar.join(
+            server.address, nn.Linear(2, 1), network=loscar.NetworkOptions(connect_timeout_s=20)
+        ) as in_block:
+            sessions = [
+                of_other_thread,
+                in_block,
+                loscar.join(server.address, nn.Linear(2, 1), network=loscar.NetworkOptions(connect_timeout_s=20)),
+            ]
             for session in sessions:
                 session.step()
             assert len(status_of(server.address).members) == 3

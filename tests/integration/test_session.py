@@ -211,7 +211,7 @@ def test_second_join_closes_an_abandoned_session(processes: Processes) -> None:
     """An interrupted notebook cell without a `with` block leaves its session open."""
     server = processes.server("--min-workers", "1", "--duration", "1h", "--worker-timeout", "1000s")
     left = loscar.join(server.address, nn.Linear(2, 1))
-    again = loscar.join(server.address, nn.Linear(2, 1), connect_timeout_s=20)
+    again = loscar.join(server.address, nn.Linear(2, 1), network=loscar.NetworkOptions(connect_timeout_s=20))
     with pytest.raises(loscar.SessionFailedError, match="closed"):
         left.step()
     again.finish()  # The run does not wait for the abandoned session.
@@ -390,7 +390,7 @@ def test_taken_slot_is_rejected_with_the_name_of_its_owner(processes: Processes)
     server = processes.server(*SERVER_FLAGS)
     trainer = Trainer()
     with join(server, trainer, "first", slot=0), pytest.raises(RejectedError, match="slot 0 belongs to 'first'"):
-        join(server, Trainer(), "second", slot=0, connect_timeout_s=0.6)
+        join(server, Trainer(), "second", slot=0, network=loscar.NetworkOptions(connect_timeout_s=0.6))
 
 
 def test_finished_run_rejects_new_workers(processes: Processes) -> None:
@@ -413,7 +413,7 @@ def test_connect_timeout_applies_to_an_unresponsive_address() -> None:
         address = f"127.0.0.1:{listening.getsockname()[1]}"
         started = time.monotonic()
         with pytest.raises(ConnectError, match="within 1 s"):
-            loscar.join(address, nn.Linear(2, 2), connect_timeout_s=1.0)
+            loscar.join(address, nn.Linear(2, 2), network=loscar.NetworkOptions(connect_timeout_s=1.0))
         assert time.monotonic() - started < 8
 
 
@@ -733,5 +733,5 @@ def test_reconnecting_does_not_change_the_global_random_state() -> None:
     """The backoff is random, but it must not affect a seeded training loop."""
     before = random.getstate()
     with pytest.raises(ConnectError):
-        loscar.join("127.0.0.1:1", nn.Linear(2, 2), connect_timeout_s=0.8)
+        loscar.join("127.0.0.1:1", nn.Linear(2, 2), network=loscar.NetworkOptions(connect_timeout_s=0.8))
     assert random.getstate() == before

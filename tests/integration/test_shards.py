@@ -194,7 +194,9 @@ def test_a_shard_that_dies_and_comes_back_leaves_the_others_running(processes: P
     train(sessions, trainers, lambda: round_of(other) >= before + 4, "the other shard advances")
     if lost == 0:  # No worker can join while shard 0 is down.
         with pytest.raises(ConnectError):
-            loscar.join(addresses(servers), Trainer(2).model, name="w2", connect_timeout_s=0.5)
+            loscar.join(
+                addresses(servers), Trainer(2).model, name="w2", network=loscar.NetworkOptions(connect_timeout_s=0.5)
+            )
     servers[lost] = processes.server(*shard_flags(lost, 2, *flags, workers=2), listen=servers[lost].address)
     train(sessions, trainers, lambda: status_of(servers[lost].address).phase == "running", "the shard has recovered")
     recovered_round = round_of(servers[lost])

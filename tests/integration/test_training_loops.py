@@ -214,8 +214,8 @@ def train_in_run(server: Server, model: nn.Module, seed: int, loop: Loop, name: 
         session.step(loss=loss)
         return session.finished
 
-    timeouts = {"connect_timeout_s": 20.0, "server_timeout_s": 10.0}
-    with loscar.join(server.address, joined, name=name, on_round=rounds.append, **timeouts) as session:
+    network = loscar.NetworkOptions(connect_timeout_s=20.0, server_timeout_s=10.0)
+    with loscar.join(server.address, joined, name=name, on_round=rounds.append, network=network) as session:
         loop(model, seed, after_step)
     assert rounds[-1].kind == "final"
     return session

@@ -51,6 +51,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 if TYPE_CHECKING:
     from loscar._attach.attach import attach
     from loscar._join import join
+    from loscar.network_options import NetworkOptions
     from loscar.optim.lr_scheduler import lr_scheduler
     from loscar.round_record import RoundRecord
     from loscar.session import Session, SessionStatus
@@ -64,6 +65,7 @@ __all__ = [
     "LoscarError",
     "ModelChangedError",
     "ModelMismatchError",
+    "NetworkOptions",
     "NonFiniteError",
     "ProtocolError",
     "ProxyError",
@@ -85,6 +87,7 @@ __all__ = [
 
 
 _LAZY_MODULES = {
+    "NetworkOptions": "network_options",
     "RoundRecord": "round_record",
     "Session": "session",
     "SessionStatus": "session",

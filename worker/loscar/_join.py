@@ -6,7 +6,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import count
@@ -29,6 +29,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import encode_metadata, model_metadata
 from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.compression.packed import load_kernels
@@ -114,11 +115,32 @@ def _check_types(**arguments: tuple[object, Any]) -> None:
             raise ConfigError(f"{name} must be of type {getattr(expected, '__name__', expected)}, got {value!r}")
 
 
+def _make_connection_options(addresses: Sequence[str], network: NetworkOptions) -> list[ConnectionOptions]:
+    """Return the options for the connection to each address. Raises ConfigError if `network` is invalid or unsafe."""
+    _check_types(
+        token=(network.token, str | None),
+        connect_timeout_s=(network.connect_timeout_s, Real),
+        server_timeout_s=(network.server_timeout_s, Real),
+        max_bandwidth=(network.max_bandwidth, str | Real | None),
+    )
+    bandwidth = BandwidthLimit(None if network.max_bandwidth is None else parse_bandwidth_limit(network.max_bandwidth))
+    security = ClientSecurity(
+        token=os.environ.get("LOSCAR_TOKEN") if network.token is None else network.token,
+        ca=Path(network.tls_ca) if network.tls_ca else None,
+        insecure=network.insecure,
+    )
+    for address in addresses:
+        check_client_security(address, security)
+    return [
+        ConnectionOptions(address, security, network.connect_timeout_s, network.server_timeout_s, bandwidth)
+        for address in addresses
+    ]
+
+
 def join(
     servers: str | None,
     model: nn.Module,
     *,
-    token: str | None = None,
     name: str | None = None,
     slot: int | None = None,
     run_name: str | None = None,
@@ -127,11 +149,7 @@ def join(
     overlap_steps: int | str | None = None,
     extra_buffers: Iterable[str] = (),
     sync_frozen: bool = True,
-    tls_ca: Path | str | None = None,
-    insecure: bool = False,
-    connect_timeout_s: float = 60.0,
-    server_timeout_s: float = 600.0,
-    max_bandwidth: str | float | None = None,
+    network: NetworkOptions | None = None,
     on_round: Callable[[RoundRecord], None] | None = None,
     state_dict: Mapping[str, Any] | None = None,
     process_group: ProcessGroup | str | None = "auto",
@@ -149,7 +167,6 @@ def join(
         servers: "HOST:PORT" or a join URL, as the server prints it. If the model is split into shards, list their
             servers in order with semicolons: "a:1;b:1". None reads the environment variable LOSCAR_JOIN.
         model: The module whose trainable parameters are averaged.
-        token: The run's access token. Defaults to the environment variable LOSCAR_TOKEN.
         name: Name of this worker, unique in the run. Defaults to the host name and process ID.
         slot: Index to request for this worker, which fixes the order of summation. None takes the lowest free index.
         run_name: Join only the run with this `--run-name` or `session.status.run_id`. If that run has ended, the model
@@ -163,13 +180,7 @@ def join(
         extra_buffers: Names of buffers and frozen parameters to average in addition to those that are detected.
         sync_frozen: If False, frozen tensors keep their local values and are not compared between workers. Use this for
             adapters whose base model has a different precision on some machines. All workers must pass the same value.
-        tls_ca: PEM file of the certificate authority that signed the server's certificate, or "system" for the CAs that
-            this machine trusts, which `SSL_CERT_FILE` can replace. Enables TLS.
-        insecure: Whether the token may be sent to another machine without TLS.
-        connect_timeout_s: Seconds to keep trying to reach a server at the start.
-        server_timeout_s: Seconds to keep reconnecting after a lost connection. Training continues meanwhile.
-        max_bandwidth: Limit on this worker's upload and, separately, on its download: a rate such as "5mbit", or a
-            number of bytes per second.
+        network: The token, TLS settings, timeouts and bandwidth limit of the connection.
         on_round: Called in the training thread with a `RoundRecord` after each round was merged.
         state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, index, weights and unsent
             training.
@@ -189,7 +200,7 @@ def join(
 
     Raises:
         ConfigError: If an argument or the model is invalid, or not all ranks have called this function.
-        ConnectError: If no server was reachable within `connect_timeout_s`.
+        ConnectError: If no server was reachable within `network.connect_timeout_s`.
         RunFinishedError: If the run has already ended and `run_name` was not given.
         ModelMismatchError: If the model differs from that of the run.
         RunMismatchError: If the server hosts another run than `run_name` or `state_dict` requires.
@@ -210,26 +221,17 @@ def join(
     _check_types(
         model=(model, nn.Module),
         name=(name, str | None),
-        token=(token, str | None),
         slot=(slot, Integral | None),
-        connect_timeout_s=(connect_timeout_s, Real),
-        server_timeout_s=(server_timeout_s, Real),
-        max_bandwidth=(max_bandwidth, str | Real | None),
+        network=(network, NetworkOptions | None),
         project=(project, Callable | None),
         metadata=(metadata, Mapping | None),
     )
     if slot is not None and not 0 <= slot < MAX_SLOTS:
         raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
-    bandwidth = BandwidthLimit(None if max_bandwidth is None else parse_bandwidth_limit(max_bandwidth))
     run_id = _parse_run_name(run_name)
     addresses = parse_servers(servers)
-    security = ClientSecurity(
-        token if token is not None else os.environ.get("LOSCAR_TOKEN"),
-        Path(tls_ca) if tls_ca else None,
-        insecure,
-    )
-    for address in addresses:
-        check_client_security(address, security)
+    network = network or NetworkOptions()
+    connection_options = _make_connection_options(addresses, network)
     if optimizer is not None:
         _check_optimizer(optimizer, model)
     overrides = SyncScheduleOverrides(local_steps, sync_interval_s, overlap_steps)
@@ -238,17 +240,12 @@ def join(
 
     def make_servers() -> ServerGroup:
         """Create the worker's side of the run. With several ranks, only rank 0 calls this."""
-
         secret = os.urandom(16)
         incarnation = make_incarnation_id(secret, os.urandom(16))
         request = JoinRequest(worker_name, secret, incarnation, slot, run_id, seen_end_marker)
-        options = [
-            ConnectionOptions(address, security, connect_timeout_s, server_timeout_s, bandwidth)
-            for address in addresses
-        ]
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
-        return make_server_group(flat_model, request, options, SessionHooks(on_round, observer))
+        return make_server_group(flat_model, request, connection_options, SessionHooks(on_round, observer))
 
     servers_key = repr(addresses)
     worker_name = _reserve_default_name(servers_key) if name is None else name
@@ -257,7 +254,7 @@ def join(
         settings = encode_metadata({**model_metadata(model), **(metadata or {})})
         flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
         flat_model.shadow_weights.register_hooks()
-        ranks = None if group is None else RankBroadcast(group, flat_model, connect_timeout_s)
+        ranks = None if group is None else RankBroadcast(group, flat_model, network.connect_timeout_s)
         session = Session(flat_model, ranks, make_servers, overrides, state_dict)
     except BaseException:
         if name is None:

@@ -278,7 +278,7 @@ class Session:
         Raises:
             ModelChangedError: If a trainable parameter was added or replaced after `join`.
             NonFiniteError: If the model contains NaN or infinity.
-            ServerLostError: If no server was reachable for `server_timeout_s`.
+            ServerLostError: If no server was reachable for `NetworkOptions.server_timeout_s`.
             SessionFailedError: If the session is closed, or the background thread has failed.
             LoscarError: If this worker cannot continue for another reason.
 

@@ -23,11 +23,9 @@ from loscar_core.options import DEFAULT_SERVER
 log = logging.getLogger("loscar")
 
 
-COMMAND_OPTIONS = (
-    *("name", "slot", "local_steps", "sync_interval", "overlap_steps"),
-    *("connect_timeout", "server_timeout", "max_bandwidth", "server", "metadata"),
-)
-"""Worker options that also apply to `loscar worker -- COMMAND`."""
+COMMAND_OPTIONS = ("server", "name", "slot", "local_steps", "sync_interval", "overlap_steps", "metadata")
+NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
+"""Worker options that also apply to `loscar worker -- COMMAND`, as arguments of `join` and of `NetworkOptions`."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -137,22 +135,21 @@ def run_command(args: Namespace) -> int:
     task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
     if unsupported := (options.explicit_options(WorkerOptions, args).keys() | task_only) - {
         *COMMAND_OPTIONS,
+        *NETWORK_OPTIONS,
         "save_model",
     }:
         raise ConfigError(f"{options.to_flag(min(unsupported))} applies only to a task, not to a command")
     join_options: dict[str, Any] = options.read_dataclass_options(WorkerOptions, args, *COMMAND_OPTIONS)
     servers = join_options.pop("servers")
     join_options["metadata"] = parse_metadata(join_options["metadata"])
-    if args.tls_ca is not None:
-        join_options["tls_ca"] = str(args.tls_ca)
+    join_options["run_name"] = options.reject_empty("--run-name", args.run_name)
+    network = options.read_dataclass_options(WorkerOptions, args, *NETWORK_OPTIONS)
+    network |= {"tls_ca": None if args.tls_ca is None else str(args.tls_ca), "insecure": args.insecure}
     with tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True) as temp_dir:
         joined_marker = Path(temp_dir) / "joined"
         attach_config = {
-            "options": {
-                **join_options,
-                "insecure": args.insecure,
-                "run_name": options.reject_empty("--run-name", args.run_name),
-            },
+            "options": join_options,
+            "network": network,
             "split_data": args.split_data,
             "exit_on_finish": args.exit_on_finish,
             "joined": str(joined_marker),

@@ -132,7 +132,7 @@ def test_new_worker_retries_404_until_its_timeout_and_names_the_status() -> None
         answer_with(404)(client)
 
     with serving(answer_slowly) as address, pytest.raises(ConnectError, match=r"within 2 s: .*HTTP 404") as raised:
-        loscar.join(address, nn.Linear(2, 2), connect_timeout_s=2)
+        loscar.join(address, nn.Linear(2, 2), network=loscar.NetworkOptions(connect_timeout_s=2))
     assert "route the path" in raised.value.hint
 
 

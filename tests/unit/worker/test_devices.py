@@ -169,7 +169,9 @@ def test_gathered_values_are_not_overwritten_by_later_copies(device: str) -> Non
 def train(address: str, model: nn.Module, slot: int) -> tuple[dict[str, int], np.ndarray]:
     """Train in a plain loop until the run finishes. Return the contribution counts and the final model."""
     generator = torch.Generator().manual_seed(slot)
-    with loscar.join(address, model, name=f"w{slot}", slot=slot, connect_timeout_s=20.0) as session:
+    with loscar.join(
+        address, model, name=f"w{slot}", slot=slot, network=loscar.NetworkOptions(connect_timeout_s=20.0)
+    ) as session:
         while not session.finished:
             tokens = torch.randint(0, 12, (8,), generator=generator)
             scores = model(tokens)

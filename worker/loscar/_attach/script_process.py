@@ -17,6 +17,7 @@ from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
 from loscar._sync.log_handler import TqdmLogHandler
+from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import LoscarError, SessionFailedError
 
@@ -43,6 +44,7 @@ def attach_process() -> Callable[[], None]:
     logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
     joined_marker = Path(settings.pop("joined"))
     on_join = partial(_keep_final_model, joined_marker.parent, **settings.pop("final_model"))
+    settings["options"]["network"] = NetworkOptions(**settings.pop("network"))
     attached = AttachContext(None, joined_marker=joined_marker, on_join=on_join, **settings)
     attached.__enter__()
 

@@ -11,7 +11,7 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, replace
+from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +28,7 @@ from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar._runner.trainer import Trainer
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.indexing import GPU_DEVICE_TYPES
+from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar.tasks import Task, load_task
@@ -62,10 +63,7 @@ HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "b
 OUTPUT_OPTIONS = ("save_model", "checkpoint")
 """Options that name an output file."""
 
-JOIN_OPTIONS = (
-    *("token", "name", "slot", "local_steps", "sync_interval_s", "overlap_steps"),
-    *("tls_ca", "insecure", "connect_timeout_s", "server_timeout_s", "max_bandwidth"),
-)
+JOIN_OPTIONS = ("name", "slot", "local_steps", "sync_interval_s", "overlap_steps")
 """Options that are passed on to `loscar.join`."""
 
 
@@ -354,6 +352,7 @@ def _join(
             options.servers,
             model,
             **{name: getattr(options, name) for name in JOIN_OPTIONS},
+            network=NetworkOptions(**{field.name: getattr(options, field.name) for field in fields(NetworkOptions)}),
             run_name=options.run_id.hex(),
             on_round=on_round if round_callbacks else None,
             state_dict=None if saved is None else saved["session"],
