@@ -99,7 +99,7 @@ class FleetSimulation(Simulation):
         super()._on_server_effects(effects)
 
     def _start_step(self, worker: Any) -> None:
-        progress = max(0.0, self._server.elapsed_s(self._events.now)) / self._duration_s
+        progress = max(0.0, self._server.handler.elapsed_s(self._events.now)) / self._duration_s
         if self._fleet.is_working(worker.index, progress):
             if self._schedule is not None:
                 for group in worker.trainer.optimizer.param_groups:

@@ -62,26 +62,10 @@ class _SampleQueue:
     def push_front(self, ranges: list[SampleRange]) -> None:
         self.ranges[:0] = ranges
 
-    def extend(self, ranges: tuple[SampleRange, ...]) -> None:
-        self.ranges += ranges
-
     def raise_target(self, target_size: int) -> None:
         """Raise the number of samples to keep queued to `target_size`, unless training has ended."""
         if self.target_size:
             self.target_size = max(self.target_size, target_size)
-
-    def try_request_refill(self) -> bool:
-        """Return whether to ask the server for more samples now, and if so record the request.
-
-        That is so if the queue is below a quarter of its target size and no such request is outstanding.
-        """
-        if self.refill_requested or 4 * self.size >= self.target_size:
-            return False
-        self.refill_requested = True
-        return True
-
-    def end_request(self) -> None:
-        self.refill_requested = False
 
     def close(self) -> None:
         """Drop the queued samples and request no more."""
@@ -187,10 +171,6 @@ class DataCursor:
 
     A pass is one iteration of the data loader. It normally covers this worker's samples of one epoch.
 
-    Args:
-        spec: Name, length, seed and kind of the dataset.
-        batch_size: Number of samples in a batch.
-
     Attributes:
         epoch: Epoch of the current pass; -1 before the first pass.
         num_passes: Number of passes that have begun.
@@ -277,7 +257,7 @@ class DataCursor:
             start = _RANDOM.randrange(epoch_start, epoch_start + length)
         self._is_offline = True
         epoch_end = (start // length + 1) * length
-        self._queue.extend(((start, min(start + self._queue.target_size, epoch_end)),))
+        self._queue.ranges.append((start, min(start + self._queue.target_size, epoch_end)))
 
     # --- Training -------------------------------------------------------------------------------------------
 
@@ -301,7 +281,11 @@ class DataCursor:
 
         The method returns True at most once until `on_reply` or `on_reply_lost` is called.
         """
-        return self._queue.try_request_refill()
+        queue = self._queue
+        if queue.refill_requested or 4 * queue.size >= queue.target_size:
+            return False
+        queue.refill_requested = True
+        return True
 
     def make_report(self) -> DataAssignment:
         """Return the trained, held and requested samples for a heartbeat. Call `on_reply` or `on_reply_lost` next."""
@@ -322,13 +306,13 @@ class DataCursor:
         queue = self._queue
         self._trained.on_reply(reply.low_watermark)
         if queue.target_size:
-            queue.extend(reply.assigned)
+            queue.ranges += reply.assigned
         if queue.refill_requested and self.epoch >= 0 and not self.spec.is_itemized:
             # Grow the queue until it lasts from one regular heartbeat to the next.
             queue.raise_target(min(2 * queue.target_size, MAX_REQUESTED_SAMPLES))
-        queue.end_request()
+        queue.refill_requested = False
         self._is_offline = False
 
     def on_reply_lost(self) -> None:
         """Record that the last report of trained samples will get no reply, for example because the stream broke."""
-        self._queue.end_request()
+        self._queue.refill_requested = False

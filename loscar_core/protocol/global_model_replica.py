@@ -20,7 +20,7 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import SnapshotHeader
-from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, RoundHistory, RoundPlan
+from loscar_core.protocol.round_plan import HistoryEntry, RoundHistory, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import Indexer, Indices, SelectionKind, as_indices
 
@@ -106,8 +106,7 @@ class GlobalModelReplica:
         replica = cls(
             vector, buffers, header.position, header.digest, header.term_history, table, members=header.members
         )
-        for entry in header.recent_rounds:
-            replica.history.append(entry)
+        replica.history.entries.extend(header.recent_rounds)
         return replica
 
     def snapshot_header(self, config: RunConfig, elapsed_s: float, num_recent_rounds: int) -> SnapshotHeader:
@@ -129,8 +128,7 @@ class GlobalModelReplica:
             members=self.members,
             mutable_buffer_size=self.mutable_buffer_size,
         )
-        for entry in self.history.last(HISTORY_ROUNDS):
-            duplicate.history.append(entry)
+        duplicate.history.entries.extend(self.history.entries)
         return duplicate
 
     def gather(self, plan: RoundPlan, indices: Indexer, start: int, stop: int) -> Floats:
@@ -177,7 +175,7 @@ class GlobalModelReplica:
         self.digest = digest
         self.position = Position(term, plan.round)
         self.term_history = self.term_history.with_commit(self.position)
-        self.history.append(HistoryEntry(self.position, plan, digest))
+        self.history.entries.append(HistoryEntry(self.position, plan, digest))
         self.inclusion.record_round(plan.round, bitmaps, roster)
         self.members = members
 

@@ -43,6 +43,8 @@ class MemoryPolicy:
         selects_ranges: Whether rounds select contiguous ranges by default, which need no index arrays.
         min_sweep_length: Minimum number of rounds that cover the model once, if the server chooses the density.
         preferred_sweep_length: The number of such rounds that saves memory, if the links have time to spare.
+        busy_link_sweep_length: The number of such rounds that saves memory, if the links have no time to spare, but
+            round trips are short.
         final_round_count: Number of coordinates in each final round.
         min_sweeps_for_int4_final: Number of sweeps after which the final rounds may use int4 instead of int8.
         limits_prefetch: Whether a worker copies only a fraction of the model ahead between two steps.
@@ -66,6 +68,7 @@ class MemoryPolicy:
     selects_ranges: bool
     min_sweep_length: int
     preferred_sweep_length: int
+    busy_link_sweep_length: int
     final_round_count: int
     min_sweeps_for_int4_final: int
     limits_prefetch: bool
@@ -94,6 +97,7 @@ class MemoryPolicy:
             selects_ranges=large,
             min_sweep_length=MIN_SWEEP_LENGTH_LARGE_MODEL if large else MIN_SWEEP_LENGTH,
             preferred_sweep_length=PREFERRED_SWEEP_LENGTH_VERY_LARGE_MODEL if very_large else preferred_length,
+            busy_link_sweep_length=preferred_length,
             final_round_count=min(num_parameters, final_round_count),
             min_sweeps_for_int4_final=MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL if large else MIN_SWEEPS_FOR_INT4_FINAL,
             limits_prefetch=large,

@@ -254,32 +254,26 @@ class RoundHistory:
     """The last `HISTORY_ROUNDS` committed rounds of a copy of the global model, oldest first."""
 
     def __init__(self) -> None:
-        self._entries: deque[HistoryEntry] = deque(maxlen=HISTORY_ROUNDS)
-
-    def append(self, entry: HistoryEntry) -> None:
-        self._entries.append(entry)
-
-    def clear(self) -> None:
-        self._entries.clear()
+        self.entries: deque[HistoryEntry] = deque(maxlen=HISTORY_ROUNDS)
 
     def last(self, count: int) -> tuple[HistoryEntry, ...]:
         """Return the latest `count` entries, oldest first."""
-        return tuple(self._entries)[-count:]
+        return tuple(self.entries)[-count:]
 
     def last_regular_plan(self) -> RoundPlan | None:
         """Return the plan of the latest regular round, or None if the history has none."""
-        return next((entry.plan for entry in reversed(self._entries) if entry.plan.kind.is_regular), None)
+        return next((entry.plan for entry in reversed(self.entries) if entry.plan.kind.is_regular), None)
 
     def plans_since(self, round_: int, until: int) -> tuple[RoundPlan, ...] | None:
         """Return the plans of rounds `round_ + 1` to `until`, or None if the history no longer has all of them."""
-        plans = tuple(entry.plan for entry in self._entries if round_ < entry.position.round <= until)
+        plans = tuple(entry.plan for entry in self.entries if round_ < entry.position.round <= until)
         return plans if len(plans) == max(0, until - round_) else None
 
     def digest_at(self, position: Position) -> int | None:
         """Return the model's checksum at `position` (a term and a round), or None if the history does not contain
         it.
         """
-        for entry in reversed(self._entries):
+        for entry in reversed(self.entries):
             if entry.position == position:
                 return entry.digest
         return None

@@ -44,7 +44,7 @@ class MissingFinalUpdateTracker:
         reasons = {
             name: "it was disconnected"
             for worker_id, name in disconnected.items()
-            if worker_id not in complete and members.find_by_name(name) is None
+            if worker_id not in complete and members.names.by_name.get(name) is None
         }
         for member in members.workers():
             has_trained = (

@@ -42,9 +42,3 @@ class RunEndState:
         self.stop(reason)
         self.stop_request = StopRun(reason, relayed=True)
         return self.stop_request
-
-    def record_missing_updates(self, name: str, reason: str) -> None:
-        self.lost_progress[name] = reason
-
-    def shut_down(self, reason: str) -> None:
-        self.shutdown_reason = reason

@@ -9,7 +9,7 @@ the current phase: `Recovery` obtains the global model, and `Training` runs the 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 
 from loscar_core.data.micro_batch_schedule import MIN_MICRO_BATCH_S, MicroBatchAssignment, MicroBatchScheduler
@@ -52,7 +52,6 @@ from loscar_core.server.membership.member import MAX_LOGGED_CUTS, CallerIdentity
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
-from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_termination import RunEndState
 
 
@@ -101,44 +100,9 @@ class ServerStateMachine(ServerState):
         return self.config.name or self.run_id.hex()
 
     @property
-    def term(self) -> int:
-        """This server's term."""
-        return self.terms.current
-
-    @property
-    def steps(self) -> int:
-        """Largest number of optimizer steps that any worker has reported."""
-        return self.step_counter.steps
-
-    @property
-    def stop_request(self) -> StopRun | None:
-        """The accepted request to stop the run, or None."""
-        return self.ending.stop_request
-
-    @property
-    def shutdown_reason(self) -> str | None:
-        """Reason why this process no longer serves workers, or None."""
-        return self.ending.shutdown_reason
-
-    @property
-    def lost_progress(self) -> dict[str, str]:
-        """Reason why the final model lacks a worker's last training steps, by worker name."""
-        return self.ending.lost_progress
-
-    @property
-    def rejection_counts(self) -> dict[str, int]:
-        """Number of streams that were closed with an error, by the name of the error class."""
-        return self.members.departures.rejection_counts
-
-    @property
-    def aggregator(self) -> SyncAggregator | None:
-        """The global model and its rounds; None while the server has no model."""
-        return self.handler.aggregator
-
-    @property
     def all_workers_synced(self) -> bool:
         """Whether every worker has reported that it has merged the last committed round into its model."""
-        if (aggregator := self.aggregator) is None:
+        if (aggregator := self.handler.aggregator) is None:
             return True
         return self.now >= self.members.reconnect_deadline_s and all(
             member.replication.snapshot_acked
@@ -154,16 +118,12 @@ class ServerStateMachine(ServerState):
     @property
     def residual(self) -> Floats | None:
         """The server's error-feedback residual (float32, one value per parameter), or None if it keeps none."""
-        return None if self.aggregator is None else self.aggregator.residual
+        return None if self.handler.aggregator is None else self.handler.aggregator.residual
 
     @property
     def current_round(self) -> RoundAccumulator | None:
         """The open round, or None."""
-        return None if self.aggregator is None else self.aggregator.open_round
-
-    def elapsed_s(self, now: float) -> float:
-        """Return the seconds since round 1 opened, summed over all server processes, or -1 before round 1."""
-        return self.handler.elapsed_s(now)
+        return None if self.handler.aggregator is None else self.handler.aggregator.open_round
 
     def iter_saved_state(
         self, vector_out: Floats | None = None, residual_out: Floats | None = None
@@ -178,25 +138,27 @@ class ServerStateMachine(ServerState):
             None after each block, and finally the state as of the latest commit. No state is yielded if the server
             has no model or discards it during the copy.
         """
-        aggregator, layout = self.aggregator, self.layout
+        aggregator, layout = self.handler.aggregator, self.layout
         if aggregator is None or layout is None:
             return
         replica, residual = yield from aggregator.copy_incrementally(vector_out, residual_out)
-        if self.aggregator is aggregator:
+        if self.handler.aggregator is aggregator:
             is_finished = self.phase is ServerPhase.FINISHED
             yield SavedState(
                 run_id=self.run_id,
-                term=self.term,
+                term=self.terms.current,
                 config=self.config,
                 layout=layout,
                 replica=replica,
                 residual=residual if aggregator.needs_to_save_residual else None,
-                elapsed_s=max(0.0, self.elapsed_s(self.now)),
-                finish_reason=(self.stop_reason or "") if is_finished else "",
+                elapsed_s=max(0.0, self.handler.elapsed_s(self.now)),
+                finish_reason=(self.ending.stop_reason or "") if is_finished else "",
                 residual_lost_round=aggregator.residual_lost_round,
                 data=self.data_dispatcher.export_state(),
-                pending_stop_reason="" if is_finished or self.stop_request is None else self.stop_request.reason,
-                lost_progress=dict(self.lost_progress),
+                pending_stop_reason=""
+                if is_finished or self.ending.stop_request is None
+                else self.ending.stop_request.reason,
+                lost_progress=dict(self.ending.lost_progress),
                 next_micro_batch=self.micro_batches.position,
             )
 
@@ -264,20 +226,10 @@ class ServerStateMachine(ServerState):
         self._advance()
         return self._flush()
 
-    def set_chunk_sizes(self, sizes: Mapping[int, int]) -> None:
-        """Adapt the size of aggregate messages to the members' links.
-
-        Broadcast messages are encoded once, so the slowest link decides their size. Stragglers use their own size.
-
-        Args:
-            sizes: Largest suitable message size in bytes, by stream ID.
-        """
-        self.members.set_chunk_sizes(sizes)
-
     def next_wakeup(self) -> float | None:
         """Return the server time at which `tick` is due next, or None if no deadline is pending."""
         times = [self.members.next_lease_expiry(), self.absence_warnings.next_deadline_s, *self.handler.deadlines()]
-        if self.stop_reason is not None and self.phase is not ServerPhase.FINISHED and not self.members.by_peer:
+        if self.ending.stop_reason is not None and self.phase is not ServerPhase.FINISHED and not self.members.by_peer:
             times += self.future_deadlines(self._no_members_deadline())
         return min((time_s for time_s in times if time_s is not None), default=None)
 
@@ -291,7 +243,7 @@ class ServerStateMachine(ServerState):
         """Dismiss all members before the process exits, so that they look for the next server at once."""
         self.now = now
         detail = "the server is shutting down"
-        self.ending.shut_down(detail)
+        self.ending.shutdown_reason = detail
         for member in list(self.members.by_peer.values()):
             self.dismiss(member, LeaveReason.SERVER_STOPPED, detail)
         return self._flush()
@@ -299,9 +251,9 @@ class ServerStateMachine(ServerState):
     def _advance(self) -> None:
         """Let the current phase take all possible actions, and repeat that as long as the phase changes."""
         previous_phase = None
-        while self.shutdown_reason is None:
+        while self.ending.shutdown_reason is None:
             if self._can_finish_without_round():
-                self.handler.finish(self.stop_reason or "")
+                self.handler.finish(self.ending.stop_reason or "")
                 return
             if self.phase is previous_phase:
                 return
@@ -311,7 +263,7 @@ class ServerStateMachine(ServerState):
                 self._switch_handler(next_handler)
 
     def _switch_handler(self, handler: PhaseHandler) -> None:
-        self.set_handler(handler)
+        self.handler = handler
         handler.on_enter()
 
     def _flush(self) -> list[fx.ServerEffect]:
@@ -323,7 +275,7 @@ class ServerStateMachine(ServerState):
             case Heartbeat():
                 self._on_heartbeat(member, message)
             case Receipt():  # The transport has checked that it confirms new data.
-                member.stats.record_transfer(self.now)
+                member.stats.last_transfer_s = self.now
             case StopRun():
                 self._on_stop_request(member, message)
             case Leave():
@@ -340,9 +292,9 @@ class ServerStateMachine(ServerState):
         report = heartbeat.report
         self.absence_warnings.on_return(member.incarnation)
         committed_round = None
-        if self.aggregator is not None:
-            self.aggregator.weighting.work.on_heartbeat(member.name, report.steps, report.loss)
-            committed_round = self.aggregator.aggregator_for(member).replica.position.round
+        if self.handler.aggregator is not None:
+            self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps, report.loss)
+            committed_round = self.handler.aggregator.aggregator_for(member).replica.position.round
         has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
         member.stats.record_heartbeat(heartbeat, committed_round, self.now)
         if has_new_fingerprint:
@@ -355,7 +307,10 @@ class ServerStateMachine(ServerState):
         )
         num_pending = self.handler.num_workers_awaited_by(member)
         assignment = self._assign_micro_batches(member, heartbeat)
-        self.send(member, HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.steps, run_round, data, assignment))
+        self.send(
+            member,
+            HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.step_counter.steps, run_round, data, assignment),
+        )
         if report.done and self.handler.all_workers_done():
             self._stop("all workers have finished training")
 
@@ -367,22 +322,22 @@ class ServerStateMachine(ServerState):
         assignment = self.micro_batches.on_report(member.worker_id, report, self.now)
         # The script's step can be far ahead of the number of steps that any one worker has computed.
         self.step_counter.steps = max(self.step_counter.steps, self.micro_batches.position // report.per_step)
-        if self.aggregator is not None:
-            self.aggregator.weighting.work_per_step[member.name] = 1 / max(report.compute_s, MIN_MICRO_BATCH_S)
+        if self.handler.aggregator is not None:
+            self.handler.aggregator.weighting.work_per_step[member.name] = 1 / max(report.compute_s, MIN_MICRO_BATCH_S)
         return assignment
 
     def _on_stop_request(self, member: Member, request: StopRun) -> None:
         """Stop the run if the member may ask for that, or if it only reports an end that was decided otherwise."""
         max_steps = self.config.max_steps
         has_reached_limit = max_steps is not None and member.stats.report.steps >= max_steps
-        if member.caller.may_stop or self.stop_reason is not None or has_reached_limit:
-            member.acknowledge_stop()
-            if self.stop_reason is None and member.caller.address:
+        if member.caller.may_stop or self.ending.stop_reason is not None or has_reached_limit:
+            member.stop_acked = True
+            if self.ending.stop_reason is None and member.caller.address:
                 self.log(f"worker {member.name} ({member.caller}) asked to stop the run")
             self._stop(request.reason)
-        elif request.relayed and (self.term > 1 or self.config.shard.index > 0):
+        elif request.relayed and (self.terms.current > 1 or self.config.shard.index > 0):
             # A previous server may have accepted the request, but one worker's report is not enough.
-            member.acknowledge_stop()
+            member.stop_acked = True
             workers = self.members.workers()
             if 2 * sum(worker.stop_acked for worker in workers) >= len(workers):
                 self._stop(request.reason)
@@ -400,8 +355,8 @@ class ServerStateMachine(ServerState):
                 )
             case Contribution(term=0):
                 raise MalformedMessageError("contribution without a term: send the term of the last welcome")
-            case Contribution(term=term) if term > max(self.term, self.terms.highest_seen):
-                raise RoundMismatchError(f"contribution to term {term}; this server is in term {self.term}")
+            case Contribution(term=term) if term > max(self.terms.current, self.terms.highest_seen):
+                raise RoundMismatchError(f"contribution to term {term}; this server is in term {self.terms.current}")
 
     def _on_hello(self, peer: int, hello: Hello, caller: CallerIdentity) -> None:
         self._check_run(hello)
@@ -424,14 +379,14 @@ class ServerStateMachine(ServerState):
                 )
         if self.layout is None:
             self.layout = hello.layout
-        if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.aggregator is not None:
-            self.terms.start_term(self.aggregator.replica)
+        if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.handler.aggregator is not None:
+            self.terms.start_term(self.handler.aggregator.replica)
             for member in self.members.by_peer.values():
                 self.send_welcome(member)
         member = self.members.add(peer, hello, self.now, caller)
         was_included = self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0
         if was_included or member.stats.last_contribution_s > 0:
-            member.mark_contributing()
+            member.is_contributing = True
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller, member.is_cut_often))
         if member.stats.num_cuts == MAX_LOGGED_CUTS:
             self.log(f"the stream of worker {member.name} is cut again and again; further cuts are not logged")
@@ -480,8 +435,8 @@ class ServerStateMachine(ServerState):
 
     def _must_yield_to(self, hello: Hello) -> bool:
         """Return whether a joining worker's model replaces the server's. Raise if the worker must be rejected."""
-        if self.shutdown_reason is not None:
-            raise RoundMismatchError(self.shutdown_reason)
+        if self.ending.shutdown_reason is not None:
+            raise RoundMismatchError(self.ending.shutdown_reason)
         self.terms.check(hello)
         if self.handler.should_adopt_worker_replica(hello):
             return True
@@ -497,13 +452,13 @@ class ServerStateMachine(ServerState):
         if reason is None:
             return
         if is_alone and self.terms.confirm_later_term(hello, self.replica, self.now):
-            self.ending.shut_down(reason)
+            self.ending.shutdown_reason = reason
             self.effects.append(fx.SteppedDown(reason))
         raise RoundMismatchError(reason)
 
     def _supersede(self, hello: Hello) -> None:
         """Remove the member that has the joining worker's name, since the newer stream replaces it."""
-        previous = self.members.find_by_name(hello.name)
+        previous = self.members.names.by_name.get(hello.name)
         if previous is None:
             return
         if previous.incarnation == hello.incarnation:
@@ -521,9 +476,9 @@ class ServerStateMachine(ServerState):
         self._switch_handler(Recovery(self, is_recovering=True, abandoned=abandoned))
 
     def _stop(self, reason: str) -> None:
-        if self.stop_reason is None:
+        if self.ending.stop_reason is None:
             self.log(f"ending the run: {reason}")
-        if self.stop_request is None:
+        if self.ending.stop_request is None:
             self.effects.append(fx.SendToPeers(tuple(self.members.by_peer), self.ending.accept_stop_request(reason)))
         self._advance()
 
@@ -532,7 +487,7 @@ class ServerStateMachine(ServerState):
 
         If connected workers hold a copy of the global model, the run is first recovered and then ends normally.
         """
-        if self.stop_reason is None or self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED):
+        if self.ending.stop_reason is None or self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED):
             return False
         if self.members.by_peer:
             return not self.handler.is_recovering and not self.has_committed_model

@@ -280,41 +280,43 @@ def build_status(
     replica = machine.replica
     open_round = machine.current_round
     rounds = replica.position.round if replica else 0
-    elapsed_s = machine.elapsed_s(now)
+    elapsed_s = machine.handler.elapsed_s(now)
     phase = phase or machine.phase.value
     finished = phase == ServerPhase.FINISHED.value
     progress = None
     if finished:
         progress = 1.0
     elif elapsed_s >= 0:
-        progress = machine.config.progress(rounds, elapsed_s, machine.steps)
+        progress = machine.config.progress(rounds, elapsed_s, machine.step_counter.steps)
         if machine.micro_batches.progress is not None:
             progress = max(progress or 0.0, machine.micro_batches.progress)
     received_buckets = _count_received_buckets(open_round)
     members = machine.members.workers()
     work_fractions = (
-        machine.aggregator.weighting.work_fractions([member.name for member in members]) if machine.aggregator else {}
+        machine.handler.aggregator.weighting.work_fractions([member.name for member in members])
+        if machine.handler.aggregator
+        else {}
     )
     return RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
         end_marker=machine.config.end_marker(machine.run_id).hex(),
         phase=phase,
-        stop_reason=machine.stop_reason or "",
-        lost_progress=dict(machine.lost_progress),
+        stop_reason=machine.ending.stop_reason or "",
+        lost_progress=dict(machine.ending.lost_progress),
         progress=progress,
         eta_s=None if finished else estimate_remaining_s(elapsed_s, progress),
         elapsed_s=elapsed_s,
         round=rounds,
-        term=machine.term,
+        term=machine.terms.current,
         epochs=next((dataset.epochs for dataset in machine.data_dispatcher.datasets.values()), 0.0),
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
-        memory_policy=machine.aggregator.memory_policy.name if machine.aggregator else "",
+        memory_policy=machine.handler.aggregator.memory_policy.name if machine.handler.aggregator else "",
         coordinates=open_round.plan.count if open_round else 0,
         density=open_round.plan.count / replica.vector.size if open_round and replica else 0.0,
         wire_dtype=open_round.plan.wire_dtype.value if open_round else "",
-        sync_interval_s=machine.aggregator.tuner.pause_s if machine.aggregator else 0.0,
-        round_open_s=now - machine.aggregator.opened_s if open_round and machine.aggregator else 0.0,
+        sync_interval_s=machine.handler.aggregator.tuner.pause_s if machine.handler.aggregator else 0.0,
+        round_open_s=now - machine.handler.aggregator.opened_s if open_round and machine.handler.aggregator else 0.0,
         bytes_in=bytes_in,
         bytes_out=bytes_out,
         first_round=first_round,
@@ -338,7 +340,9 @@ def build_status(
             )
             for departure in machine.members.departures.recent
         ),
-        rejection_counts=dict(machine.rejection_counts if rejection_counts is None else rejection_counts),
+        rejection_counts=dict(
+            machine.members.departures.rejection_counts if rejection_counts is None else rejection_counts
+        ),
         rejections=tuple(rejections),
         all_reduces=tuple(all_reduces),
     )
@@ -350,7 +354,9 @@ _REPORT_FIELDS = [spec.name for spec in fields(WorkerReport) if spec.name != "ba
 def _member_status(
     member: Member, machine: ServerStateMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
-    is_quarantined = machine.aggregator is not None and member.name in machine.aggregator.weighting.guard.quarantined
+    is_quarantined = (
+        machine.handler.aggregator is not None and member.name in machine.handler.aggregator.weighting.guard.quarantined
+    )
     report = member.stats.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)

@@ -290,7 +290,7 @@ class Anchor(GlobalModelReplica):
         self.inclusion = InclusionTable(catch_up.inclusion)
         self.members = catch_up.members
         self.previous_values = None
-        self.history.clear()
+        self.history.entries.clear()
         for entry in catch_up.recent_rounds:
-            self.history.append(entry)
+            self.history.entries.append(entry)
         return before, after

@@ -82,12 +82,12 @@ class CheckpointSaver:
         """Why the run has finished and why it was asked to stop, as a checkpoint would record them; empty if not."""
         machine = self._machine
         if machine.phase is ServerPhase.FINISHED:
-            return machine.stop_reason or "", ""
-        return "", "" if machine.stop_request is None else machine.stop_request.reason
+            return machine.ending.stop_reason or "", ""
+        return "", "" if machine.ending.stop_request is None else machine.ending.stop_request.reason
 
     def _should_wait_for_final_checkpoint(self) -> bool:
         """Return whether to skip a periodic checkpoint because it would delay the imminent final one."""
-        aggregator = self._machine.aggregator
+        aggregator = self._machine.handler.aggregator
         in_final_rounds = aggregator is not None and aggregator.open_round is not None and aggregator.is_final_round
         saved_recently = time.monotonic() < self._saved_at_s + 2 * self._interval_s
         return in_final_rounds and saved_recently and bool(self._machine.members.by_peer)

@@ -146,10 +146,6 @@ class ServerProcess:
             self._report_ignored_options()
 
     @property
-    def run_id(self) -> bytes:
-        return self.service.machine.run_id
-
-    @property
     def _saved_position(self) -> Position | None:
         return None if self._saver is None else self._saver.saved_position
 
@@ -158,9 +154,9 @@ class ServerProcess:
         if line is not None:
             log.log(*line)
         if self._event_log is not None:
-            self._event_log.record(effect, self.service.machine.term)
+            self._event_log.record(effect, self.service.machine.terms.current)
         if isinstance(effect, fx.RunStarted):
-            if (aggregator := self.service.machine.aggregator) is not None:
+            if (aggregator := self.service.machine.handler.aggregator) is not None:
                 log.info("memory policy: %s", aggregator.memory_policy.describe())
             self._report_ignored_options()
         if self._saver is not None:
@@ -211,7 +207,9 @@ class ServerProcess:
             await health_service.set(name, health_pb2.HealthCheckResponse.SERVING)
         self._server = server
         if self._event_log is not None:
-            self._event_log.write("serving", self.service.machine.term, pid=os.getpid(), run=self.run_id.hex())
+            self._event_log.write(
+                "serving", self.service.machine.terms.current, pid=os.getpid(), run=self.service.machine.run_id.hex()
+            )
         self._timer_task = asyncio.create_task(self.service.run_timer(), name="tick")
         self._timer_task.add_done_callback(self._on_timer_done)
         monitor = asyncio.create_task(

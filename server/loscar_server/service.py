@@ -40,7 +40,6 @@ from loscar_server.config import StreamLimits
 from loscar_server.final_checkpoint import FinalCheckpointGate
 from loscar_server.model_download import ModelDownloads
 from loscar_server.nonblocking_model_copy import CopyAllocator, copy_state
-from loscar_server.rejected_calls import RejectionTable
 from loscar_server.uptime_clock import UptimeClock
 from loscar_server.worker_streams import StreamTable, WorkerStream
 
@@ -104,7 +103,7 @@ class ParameterService:
         )
         self._on_effect = on_effect
         self._allocate_copy = allocate_copy
-        self._streams = StreamTable()
+        self.streams = StreamTable()
         self._all_reducer = AllReducer(machine, self.admission.limits.max_all_reduce_bytes)
         self._final_save = FinalCheckpointGate(save_final_state, self._apply_effects)
         self._downloads = ModelDownloads(machine, self.admission, on_effect, allocate_copy)
@@ -116,11 +115,6 @@ class ParameterService:
         """Phase of the run, which is reported as running until the final checkpoint has been written."""
         return ServerPhase.RUNNING if self._final_save.is_saving else self.machine.phase
 
-    @property
-    def rejections(self) -> RejectionTable:
-        """Calls and streams that were rejected so far."""
-        return self.admission.rejections
-
     # --- streams --------------------------------------------------------------------------------------------
 
     async def handle_train_stream(self, _: AsyncIterator[bytes], context: Context) -> None:
@@ -131,7 +125,7 @@ class ParameterService:
             await self._serve_stream(WorkerStream(await self.admission.identify_caller(context), outbox), context)
 
     async def _serve_stream(self, stream: WorkerStream, context: Context) -> None:
-        peer = self._streams.add(stream)
+        peer = self.streams.add(stream)
         outbox = stream.outbox
         reader = asyncio.create_task(self._read(peer, stream, context), name=f"read {peer}")
         writer = asyncio.create_task(self._write(peer, outbox, context), name=f"write {peer}")
@@ -145,7 +139,7 @@ class ParameterService:
             for task in (reader, writer, closing):
                 task.cancel()
             # Clean up before the next await, where this coroutine ends if the peer has canceled the call.
-            self._streams.remove(peer)
+            self.streams.remove(peer)
             self._apply_effects(self.machine.on_disconnect(peer, self.clock()))
             results = await asyncio.gather(reader, writer, closing, return_exceptions=True)
         for result in results:
@@ -166,7 +160,7 @@ class ParameterService:
             return
         data = first_read.result()
         while data is not grpc.aio.EOF and not stream.outbox.closing:
-            self._streams.count_received(len(data))
+            self.streams.bytes_in += len(data)
             self._on_message(peer, stream, data)
             if stream.outbox.closing:
                 return
@@ -207,7 +201,7 @@ class ParameterService:
             self._apply_effects(self.machine.on_outbox_empty(peer, self.clock()))
             self._send_all_reduce_chunk(peer)
 
-        await outbox.write_all(context.write, self._streams.count_sent, on_drained)
+        await outbox.write_all(context.write, self.streams.count_sent, on_drained)
 
     def _poll_all_reduces(self) -> None:
         for peer in self._all_reducer.poll(self.clock()):
@@ -215,7 +209,7 @@ class ParameterService:
 
     def _send_all_reduce_chunk(self, peer: int) -> None:
         """Queue one chunk of an all-reduce result if the stream is idle, so that it does not delay the rounds."""
-        stream = self._streams.by_peer.get(peer)
+        stream = self.streams.by_peer.get(peer)
         if stream is not None and stream.outbox.queued_bytes == 0:
             max_bytes = stream.outbox.rate_meter.max_message_bytes(self.machine.limits.sizes.message_bytes)
             chunk = self._all_reducer.next_chunk(peer, max_bytes)
@@ -226,16 +220,16 @@ class ParameterService:
         for effect in self._final_save.filter(effects):
             match effect:
                 case fx.SendToPeers():
-                    self._streams.send(effect)
+                    self.streams.send(effect)
                 case fx.CloseStream():
-                    self._streams.close(effect)
+                    self.streams.close(effect)
                 case _:
                     self._on_event(effect)
 
     def _on_event(self, effect: fx.ServerEffect) -> None:
         match effect:
             case fx.StreamRejected(peer, error):
-                stream = self._streams.by_peer.get(peer)
+                stream = self.streams.by_peer.get(peer)
                 if stream is not None:
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
             case fx.MemberLeft(departure):
@@ -262,8 +256,8 @@ class ParameterService:
 
     def _adapt_message_sizes(self) -> None:
         default_bytes = self.machine.limits.sizes.message_bytes
-        streams = self._streams.by_peer.items()
-        self.machine.set_chunk_sizes(
+        streams = self.streams.by_peer.items()
+        self.machine.members.set_chunk_sizes(
             {peer: stream.outbox.rate_meter.max_message_bytes(default_bytes) for peer, stream in streams}
         )
 
@@ -291,14 +285,14 @@ class ParameterService:
 
     def _drop_stalled(self, now: float) -> None:
         """Close the streams of peers that have stopped reading, even if they are still sending."""
-        for peer, stream in list(self._streams.by_peer.items()):
+        for peer, stream in list(self.streams.by_peer.items()):
             stalled_since_s = stream.outbox.stalled_since_s
             if stalled_since_s is not None and now >= stalled_since_s + self.admission.limits.stall_timeout_s:
                 self._reject(peer, slow_reader_error(self.admission.limits.stall_timeout_s))
 
     def _drop_revoked(self) -> None:
         """Close the streams whose credentials (a join URL) have been revoked since they were opened."""
-        for peer, stream in list(self._streams.by_peer.items()):
+        for peer, stream in list(self.streams.by_peer.items()):
             if stream.caller.join_url_name in self.admission.revoked_names and not stream.outbox.closing:
                 self._reject(peer, revoked_error(stream.caller.join_url_name))
 
@@ -310,13 +304,13 @@ class ParameterService:
         """Notify all workers that the server is shutting down, and wait briefly for their streams to close."""
         self._apply_effects(self.machine.shut_down(self.clock()))
         await self._final_save.wait()
-        await self.wait_for_streams_closed(GOODBYE_FLUSH_TIMEOUT_S)
+        await self.streams.wait_until_empty(GOODBYE_FLUSH_TIMEOUT_S)
 
     async def wait_for_final_model_delivery(self) -> None:
         """Wait until every worker has received the final model or has disconnected."""
         while not self.machine.all_workers_synced:
-            if self._streams.by_peer:
-                await self.wait_for_streams_closed(DELIVERY_POLL_INTERVAL_S)
+            if self.streams.by_peer:
+                await self.streams.wait_until_empty(DELIVERY_POLL_INTERVAL_S)
             else:  # A worker whose stream was cut is about to return.
                 await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
 
@@ -333,10 +327,6 @@ class ParameterService:
         if self.clock() < self._last_status_call_s + MAX_STATUS_POLL_INTERVAL_S:
             await asyncio.sleep(MAX_STATUS_POLL_INTERVAL_S)
 
-    async def wait_for_streams_closed(self, timeout_s: float) -> None:
-        """Wait until no worker stream is open or the timeout expires."""
-        await self._streams.wait_until_empty(timeout_s)
-
     # --- other calls ----------------------------------------------------------------------------------------
 
     async def status(self, data: bytes, context: Context) -> pb.StatusReply:
@@ -349,12 +339,12 @@ class ParameterService:
         return build_status(
             self.machine,
             now,
-            bytes_in=self._streams.bytes_in,
-            bytes_out=self._streams.bytes_out,
+            bytes_in=self.streams.bytes_in,
+            bytes_out=self.streams.bytes_out,
             first_round=self.first_round,
             phase=self.phase.value,
-            rejection_counts=self.rejections.count_by_kind(),
-            rejections=self.rejections.status(now),
+            rejection_counts=self.admission.rejections.count_by_kind(),
+            rejections=self.admission.rejections.status(now),
             all_reduces=self._all_reducer.status(),
         )
 

@@ -59,9 +59,6 @@ class StreamTable:
         if not self.by_peer:
             self._empty.set()
 
-    def count_received(self, num_bytes: int) -> None:
-        self.bytes_in += num_bytes
-
     def count_sent(self, num_bytes: int) -> None:
         self.bytes_out += num_bytes
 

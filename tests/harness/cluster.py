@@ -223,7 +223,7 @@ class Cluster(InvariantChecker):
                 case _:
                     self.events.append(effect)
                     if (line := effect_to_event(effect)) is not None:
-                        self.log.append({"term": server.term, **line})
+                        self.log.append({"term": server.terms.current, **line})
                     self.on_server_effect(server, effect)
 
     def _close(self, peer: int, error: LoscarError | None, goodbye: Goodbye | None) -> None:
@@ -389,7 +389,7 @@ class Cluster(InvariantChecker):
         if self.server is not None:
             s = self.server
             lines.append(
-                f"server {s.phase} term {s.term} "
+                f"server {s.phase} term {s.terms.current} "
                 f"round {s.current_round and (s.current_round.plan, s.current_round.slots)}"
             )
             lines += [

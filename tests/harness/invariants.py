@@ -219,12 +219,12 @@ class InvariantChecker:
         assert due is None or due > self.now, f"the server sleeps through {due}: it is {self.now}"
         if current is None or server.phase is not ServerPhase.RUNNING:
             return math.inf
-        assert server.aggregator is not None
+        assert server.handler.aggregator is not None
         if current.plan.kind is RoundKind.FINAL:  # Its timeout begins again with each bucket that arrives.
             num_received = sum(len(current.contributors(bucket.index)) for bucket in current.buckets)
             if num_received > observed.num_received:
                 observed.since, observed.num_received = self.now, num_received
-        deadline = max(observed.since, server.aggregator.pause_end_s) + server.limits.round_timeout_s
+        deadline = max(observed.since, server.handler.aggregator.pause_end_s) + server.limits.round_timeout_s
         if self.now <= deadline:
             return deadline
         expected = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]

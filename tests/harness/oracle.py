@@ -150,15 +150,15 @@ class Oracle:
             node = self._add_node(state, None, None, content)
             return TrackedServer(state, node, content, table)
         self.adoptions += 1
-        assert machine.aggregator is not None
+        assert machine.handler.aggregator is not None
         content, newly_included = self._saved.get(_key(state), (node.content, set[accounting.SentContribution]()))
-        if machine.aggregator.residual_lost_round >= state.position.round:
+        if machine.handler.aggregator.residual_lost_round >= state.position.round:
             content, newly_included = node.content, set()
         content = content.copy()
         for ancestor in node.chain():
             content.included |= ancestor.newly_included
         content.included |= dict.fromkeys(newly_included, -1)
-        if machine.aggregator.residual_lost_round >= state.position.round:
+        if machine.handler.aggregator.residual_lost_round >= state.position.round:
             self._accountant.drop_residual(content)
         return TrackedServer(state, node, content, table, newly_included.copy())
 
@@ -188,7 +188,7 @@ class Oracle:
             match effect:
                 case fx.AsyncUpdateApplied(position, plan, weights, incarnation, base):
                     tracked = self.track(machine)
-                    update = AppliedAsyncUpdate(incarnation, plan, machine.term, weights, base)
+                    update = AppliedAsyncUpdate(incarnation, plan, machine.terms.current, weights, base)
                     tracked.newly_included.add(self._accountant.apply_async_update(tracked.content, update))
                     num_buckets = len(plan.buckets(*self._bucket_args))
                     tracked.table[incarnation] = InclusionEntry(position.round, (1 << num_buckets) - 1, plan.round)
@@ -204,12 +204,14 @@ class Oracle:
         assert r.position.round == parent.position.round + 1
         assert r.position.term >= parent.position.term
         contributors = tuple(tuple(r.roster[slot] or b"" for slot in decode_bitmap(bitmap)) for bitmap in r.bitmaps)
-        self._accountant.commit_round(content, CommittedRound(r.plan, machine.term, r.weights, contributors))
+        self._accountant.commit_round(content, CommittedRound(r.plan, machine.terms.current, r.weights, contributors))
         assert state.vector.tobytes() == content.vector.tobytes(), f"c of {r.position}"
         for bucket, members, weights in zip(r.plan.buckets(*self._bucket_args), contributors, r.weights, strict=True):
             if bucket.is_buffer:
                 span = slice(bucket.start, bucket.stop)
-                taken = [self._accountant.find(incarnation, r.plan, machine.term)[-1] for incarnation in members]
+                taken = [
+                    self._accountant.find(incarnation, r.plan, machine.terms.current)[-1] for incarnation in members
+                ]
                 known = parent.buffers[span]
                 reported = [item.buffers[span] for item in taken if isinstance(item, ObservedContribution)]
                 values = [np.where(np.isnan(item), known, item) for item in reported]
@@ -220,7 +222,7 @@ class Oracle:
         for incarnation in {incarnation for members in contributors for incarnation in members}:
             mask = sum(1 << index for index, members in enumerate(contributors) if incarnation in members)
             tracked.table[incarnation] = InclusionEntry(r.position.round, mask)
-            tracked.newly_included.add(self._accountant.find(incarnation, r.plan, machine.term)[-1])
+            tracked.newly_included.add(self._accountant.find(incarnation, r.plan, machine.terms.current)[-1])
         tracked.node, tracked.newly_included = self._add_node(state, r.plan, tracked, content), set()
 
     # --- checks ---------------------------------------------------------------------------------------------

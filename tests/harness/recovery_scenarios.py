@@ -23,7 +23,7 @@ def replica_report(server: ScriptedServer) -> dict[str, Any]:
     state = server.machine.replica
     assert state is not None
     return {
-        "term": server.machine.term,
+        "term": server.machine.terms.current,
         "position": state.position,
         "digest": state.digest,
         "term_history": state.term_history,
@@ -31,7 +31,7 @@ def replica_report(server: ScriptedServer) -> dict[str, Any]:
         "members": state.members,
         "run_id": server.machine.run_id,
         "config": server.machine.config,
-        "elapsed_s": server.machine.elapsed_s(server.now),
+        "elapsed_s": server.machine.handler.elapsed_s(server.now),
     }
 
 

@@ -101,7 +101,7 @@ def test_run_finishes_although_no_stream_carries_a_model_or_a_round(
             async with cutting_relay(port, **{direction: LIMIT}) as address:  # type: ignore[arg-type]
                 engines = await asyncio.gather(run_worker(address, 0), run_worker(address, 1))
             assert service.machine.replica is not None
-            assert service.machine.lost_progress == {}
+            assert service.machine.ending.lost_progress == {}
             for engine in engines:
                 np.testing.assert_array_equal(engine.anchor.vector, service.machine.replica.vector)
                 assert engine.contribution_log.records[2].subtracted_mask == 0b1111  # All buckets of the final round.

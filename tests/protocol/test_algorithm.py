@@ -171,8 +171,8 @@ def test_server_feeds_back_its_quantization_error_under_every_memory_policy(
     settings = {"aggregation": Aggregation.MEAN, "density": 0.5, "wire_dtype": wire_dtype}
     run = make_cluster(3, sizes=POLICY_SIZES[policy], **settings)
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 3)
-    assert run.machine.aggregator is not None
-    assert run.machine.aggregator.memory_policy.name == policy
+    assert run.machine.handler.aggregator is not None
+    assert run.machine.handler.aggregator.memory_policy.name == policy
     assert run.machine.residual is not None
     assert run.machine.residual.any()
     run.check_server(run.machine)  # Recomputes the global model and the residual from the contributions.

@@ -56,7 +56,7 @@ def test_rejected_hello_changes_nothing(case: str) -> None:
     server.hello(3, **changes)
     assert type(server.error(3)) is error
     assert text in str(server.error(3))
-    assert server.machine.rejection_counts == {error.__name__: 1}
+    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
     server.contribute(2)
     assert server.round == 2
     assert list(server.machine.members.by_peer) == [1, 2]
@@ -103,7 +103,7 @@ def test_rejected_contribution_closes_only_its_own_stream(case: str) -> None:
     server.send(3, replace(server.contribution(5.0), **changes))
     assert type(server.error(3)) is error
     assert str(server.error(3))
-    assert server.machine.rejection_counts == {error.__name__: 1}
+    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
     assert set(server.closed) == {3}
     assert server.machine.members.departures.recent[-1].reason is LeaveReason.REJECTED
     server.contribute(2, 6.0)
@@ -124,7 +124,7 @@ def test_unexpected_message_is_rejected(case: str) -> None:
     act, error = MESSAGES[case]
     server = ScriptedServer().start(1, 2)
     act(server)
-    assert server.machine.rejection_counts == {error.__name__: 1}
+    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
     assert len(server.closed) == 1
 
 

@@ -183,7 +183,7 @@ def test_recovery_takes_metadata_from_the_majority_and_not_from_the_donor(
     state = server.machine.replica
     assert state is not None
     assert server.machine.config == replace(run.report["config"], duration_s=1000.0)
-    assert server.machine.elapsed_s(server.now) < 100
+    assert server.machine.handler.elapsed_s(server.now) < 100
     assert (state.term_history, state.members, state.inclusion.entries()) == (
         run.state.term_history,
         run.state.members,

@@ -42,7 +42,7 @@ def reconnect_minority(run: Cluster) -> None:
 def test_minority_resumes_after_the_recovery_timeout() -> None:
     run = cluster_after_crash()
     assert run.machine.phase is ServerPhase.RUNNING
-    assert run.machine.term == 2
+    assert run.machine.terms.current == 2
     before = run.machine.current_round
     assert before is not None
     run.run(
@@ -75,7 +75,7 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
     for seconds in (31.0, 1.0, 40.0):
         run.tick(seconds)
         run.drain(alone)
-    assert run.machine.term == 2
+    assert run.machine.terms.current == 2
     while alone.engine.anchor.position.round < rounds:
         for act in (run.deliver_up, run.deliver_down, run.train, run.run_io_callbacks):
             act(alone)

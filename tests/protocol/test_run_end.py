@@ -53,7 +53,7 @@ def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
     run.slow_s = 1.0
     run.run_until_finished()
     assert included_steps(run).mean() > 0.9 * steps
-    assert not run.machine.lost_progress
+    assert not run.machine.ending.lost_progress
 
 
 def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None:
@@ -98,7 +98,7 @@ def test_complete_run_reports_no_lost_progress() -> None:
     server.contribute(1)
     server.contribute(2)
     assert server.machine.phase == "finished"
-    assert not server.machine.lost_progress
+    assert not server.machine.ending.lost_progress
 
 
 def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_log() -> None:
@@ -134,7 +134,7 @@ def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(a
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
     assert server.machine.phase == "finished"
     server.hello(3, "w2", position=state.position, digest=state.digest, term_history=state.term_history, term=1)
-    assert server.machine.lost_progress == {"w2": reason}
+    assert server.machine.ending.lost_progress == {"w2": reason}
     assert [reason in message.text for message in server.received(3, LogMessage)] == [True]
 
 
@@ -148,7 +148,7 @@ def test_straggler_that_does_not_deliver_in_time_is_reported() -> None:
     for worker in run.workers:  # All stay connected while the round's time runs out.
         run.machine.members.renew_lease(run.member(worker), run.now + run.limits.round_timeout_s)
     run.tick(run.limits.round_timeout_s)
-    assert run.machine.lost_progress.keys() == {run.slow_worker.name}
+    assert run.machine.ending.lost_progress.keys() == {run.slow_worker.name}
 
 
 def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
@@ -160,7 +160,7 @@ def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
     assert saved is not None
     server.machine = ServerStateMachine(server.machine.config, server.machine.limits, RUN_ID, server.now, saved)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
-    assert (server.machine.phase, server.machine.stop_reason, server.round) == ("finished", "enough", 1)
+    assert (server.machine.phase, server.machine.ending.stop_reason, server.round) == ("finished", "enough", 1)
 
 
 @pytest.mark.parametrize(("term", "num_relaying", "stops"), [(0, 3, False), (1, 1, False), (1, 2, True)])
@@ -176,7 +176,7 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
         server.machine.on_message(peer, named, server.now, CallerIdentity("192.0.2.1", "anna", may_stop=False))
     for peer in range(num_relaying):
         server.send(peer, StopRun("enough", relayed=True))
-    assert (server.machine.stop_reason is not None) is stops
+    assert (server.machine.ending.stop_reason is not None) is stops
 
 
 @pytest.mark.slow
@@ -238,7 +238,7 @@ def test_checkpoint_of_a_large_model_has_no_residual_after_the_final_rounds(
 def test_checkpoint_of_a_large_model_keeps_a_stragglers_update_that_arrived_during_the_final_rounds() -> None:
     config = {"rounds": 1, "wire_dtype": WireDtype.INT2}
     server = ScriptedServer(num_parameters=64, config=config, sizes=POLICY_SIZES["large"]).start(1)
-    aggregator = server.machine.aggregator
+    aggregator = server.machine.handler.aggregator
     assert aggregator is not None
     while not any(event.plan.kind is RoundKind.FINAL for event in server.logged(fx.RoundCommitted)):
         server.contribute(1)

@@ -385,7 +385,7 @@ def test_resumed_worker_skips_the_open_round_that_its_predecessor_contributed_to
         <= at_save + (dead.progress - progress_at_save) + successor.progress + 0.5
     ).all()
     cluster.run()
-    assert not cluster.machine.rejection_counts
+    assert not cluster.machine.members.departures.rejection_counts
 
 
 def test_contribution_included_in_a_term_after_the_checkpoint_is_not_counted_twice() -> None:

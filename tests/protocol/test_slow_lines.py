@@ -110,14 +110,14 @@ def test_worker_that_returns_within_a_round_counts_once_in_the_mean() -> None:
         server.drained(3)
     server.ready(3)
     assert server.member(3).state is MemberState.ACTIVE
-    assert server.machine.aggregator is not None
-    assert server.machine.aggregator.workers_counted_in_mean() == ["w1", "w2"]
+    assert server.machine.handler.aggregator is not None
+    assert server.machine.handler.aggregator.workers_counted_in_mean() == ["w1", "w2"]
 
 
 def test_new_straggler_that_the_previous_server_knew_counts_once_in_the_mean() -> None:
     server = ScriptedServer().start(1)
     server.hello(2)
-    aggregator = server.machine.aggregator
+    aggregator = server.machine.handler.aggregator
     assert aggregator is not None
     aggregator.disconnected.add(server.member(2).worker_id, "", server.round, server.now)
     assert aggregator.workers_counted_in_mean([server.member(2)]) == ["w1", "w2"]

@@ -62,7 +62,7 @@ def test_barrier_waits_for_min_workers() -> None:
     assert server.machine.phase is ServerPhase.RUNNING
     assert server.machine.current_round is not None
     assert server.machine.current_round.members == 3
-    assert server.machine.elapsed_s(1e5 + 3) == 3
+    assert server.machine.handler.elapsed_s(1e5 + 3) == 3
 
 
 def test_barrier_times_out_if_a_worker_left_before_the_others_joined() -> None:

@@ -286,7 +286,7 @@ def test_straggler_does_not_reduce_the_chunk_size_of_other_workers() -> None:
     run = SlowLink(num_parameters=1 << 16)
     run.run_until_straggler()
     sizes = {m.peer: 1 << 14 if m.straggler_aggregator else 1 << 20 for m in run.machine.members.by_peer.values()}
-    run.machine.set_chunk_sizes(sizes)
+    run.machine.members.set_chunk_sizes(sizes)
     assert run.machine.members.chunk_bytes == 1 << 20
     assert run.member(run.slow_worker).replication.chunk_bytes == 1 << 14
 
@@ -481,7 +481,7 @@ def test_final_round_waits_for_a_straggler_that_missed_a_round() -> None:
 def test_final_round_waits_for_a_straggler_at_most_the_round_timeout() -> None:
     run = SlowLink()
     run.run_until_straggler()
-    run.machine.limits = run.machine.aggregator.limits = replace(run.limits, round_timeout_s=30.0)  # type: ignore[union-attr]
+    run.machine.limits = run.machine.handler.aggregator.limits = replace(run.limits, round_timeout_s=30.0)  # type: ignore[union-attr]
     run.run_for(5)
     run.slow_s = 25.0  # Its last progress now takes minutes.
     run.stop()

@@ -95,7 +95,7 @@ def test_run_ends_after_its_duration() -> None:
     server.contribute(1)
     assert server.machine.phase is ServerPhase.FINISHED
     assert server.last(1, Commit).plan.kind is RoundKind.END  # type: ignore[union-attr]
-    assert server.machine.elapsed_s(t0 + 500) == 101
+    assert server.machine.handler.elapsed_s(t0 + 500) == 101
     assert server.logged(fx.RunFinished)[-1].reason == "the duration is over"
 
 
@@ -191,9 +191,9 @@ def report_done(server: ScriptedServer, peer: int, done: bool = True) -> int:
 def test_run_ends_when_all_workers_have_finished_training() -> None:
     server = ScriptedServer().start(1, 2, 3)
     assert [report_done(server, 1), report_done(server, 2), report_done(server, 3, False)] == [2, 1, 0]
-    assert server.machine.stop_reason is None
+    assert server.machine.ending.stop_reason is None
     assert report_done(server, 3) == 0
-    assert server.machine.stop_reason == "all workers have finished training"
+    assert server.machine.ending.stop_reason == "all workers have finished training"
     for peer in 1, 2, 3:
         server.contribute(peer)
     assert server.machine.current_round is not None
@@ -211,15 +211,15 @@ def test_run_does_not_end_while_a_disconnected_worker_may_return() -> None:
     server.drop(2)
     server.now += 59
     report_done(server, 1)
-    assert server.machine.stop_reason is None
+    assert server.machine.ending.stop_reason is None
     server.hello(2)
     server.now += 100
     report_done(server, 1)
-    assert server.machine.stop_reason is None
+    assert server.machine.ending.stop_reason is None
     server.drop(2)
     server.now += 61
     report_done(server, 1)
-    assert server.machine.stop_reason is not None
+    assert server.machine.ending.stop_reason is not None
 
 
 def test_worker_that_joins_after_the_end_gets_the_final_model() -> None:
@@ -538,7 +538,7 @@ def test_stop_request_survives_a_server_crash() -> None:
     run.connect_all()
     run.run()
     assert_no_progress_lost(run)
-    assert run.machine.stop_reason == "enough"
+    assert run.machine.ending.stop_reason == "enough"
 
 
 def test_shutdown_commits_nothing_and_sends_goodbyes() -> None:

@@ -64,7 +64,9 @@ def contribution_messages(
     assert current is not None
     worker = make_worker_round(current.plan, server.machine.config.seed, D, 0, server.machine.limits.sizes)
     no_buffers = np.empty(0, np.float32)
-    return list(worker.contribute(delta, no_buffers, term=server.machine.term, message_bytes=message_bytes).messages)
+    return list(
+        worker.contribute(delta, no_buffers, term=server.machine.terms.current, message_bytes=message_bytes).messages
+    )
 
 
 def top_indices(delta: np.ndarray, count: int = K) -> list[int]:

@@ -111,7 +111,7 @@ def run(args: Namespace) -> int:
             tasks.append(asyncio.create_task(log_progress(process.service.current_status), name="progress log"))
             if run_writer is not None:
                 run_writer.start(process.service)
-            info = {"listening": process.address, "run_id": process.run_id.hex()}
+            info = {"listening": process.address, "run_id": process.service.machine.run_id.hex()}
             if endpoint is not None:
                 info["metrics"] = endpoint.address
             if dashboard is not None:

@@ -199,7 +199,7 @@ class Simulation:
                     self._result.started_s = self._events.now - elapsed_s
                 case fx.RunFinished(reason):
                     self._result.stop_reason = reason
-                    self._result.lost_progress = self._server.lost_progress
+                    self._result.lost_progress = self._server.ending.lost_progress
                 case _:
                     pass
         self._all_reduce.poll()  # An all-reduce may have been waiting for a worker that just left.
@@ -263,7 +263,7 @@ class Simulation:
 
         Churn stops once the run is ending, because the final round would wait for every dead worker.
         """
-        if self._server.stop_reason is not None:
+        if self._server.ending.stop_reason is not None:
             return
         churn = self._plan.churn
         for worker in self._workers:
@@ -301,7 +301,7 @@ class Simulation:
 
     def _record_status(self, recorder: Recorder) -> None:
         if self._server.phase is not ServerPhase.FINISHED:
-            if self._server.elapsed_s(self._events.now) >= 0:
+            if self._server.handler.elapsed_s(self._events.now) >= 0:
                 recorder.record_status(self._build_status())
             self._events.call_later(recorder.status_interval_s, partial(self._record_status, recorder))
 
@@ -318,7 +318,7 @@ class Simulation:
         metrics = self._evaluator.add(round_, index, vector, num_expected)
         if metrics is None:
             return
-        elapsed_s = self._server.elapsed_s(self._events.now)
+        elapsed_s = self._server.handler.elapsed_s(self._events.now)
         steps = [worker.session.stats.steps for worker in self._workers]
         evaluation = SimulatedEvaluation(round_, elapsed_s, steps, metrics.loss, metrics.accuracy)
         self._result.evaluations.append(evaluation)
@@ -332,7 +332,7 @@ class Simulation:
     def _complete_result(self) -> SimulationResult:
         result = self._result
         replica = self._server.replica
-        result.virtual_seconds = self._server.elapsed_s(self._events.now)
+        result.virtual_seconds = self._server.handler.elapsed_s(self._events.now)
         result.rounds = replica.position.round if replica else 0
         sessions = [worker.session for worker in self._workers]
         result.per_worker = WorkerResults(
@@ -347,9 +347,9 @@ class Simulation:
             vectors=[session.flat_model.read_values() for session in sessions],
             contributions=[session.status.contributions for session in sessions],
         )
-        if replica is not None and self._server.aggregator is not None:
+        if replica is not None and self._server.handler.aggregator is not None:
             assert self._server.layout is not None
-            result.tuner = self._server.aggregator.tuner
+            result.tuner = self._server.handler.aggregator.tuner
             result.global_model = GlobalModel(self._server.layout, replica.vector, replica.buffers)
         return result
 

@@ -269,22 +269,13 @@ class RoundAccumulator:
         self._num_open = len(self._sums)
         self._interrupted_slots: set[int] = set()
         self._replica = replica
-        self._residual = residual
+        self.residual = residual
         self._weight_fn = weight_fn
-
-    def attach_error_feedback_residual(self, residual: Floats) -> None:
-        """Use an error-feedback residual that was created after the round opened, but before anything was averaged."""
-        self._residual = residual
 
     @property
     def parameter_buckets(self) -> list[Bucket]:
         """The buckets (ranges that are averaged as a unit) of the selected parameters, without the model's buffers."""
         return [bucket for bucket in self.buckets if not bucket.is_buffer]
-
-    @property
-    def new_buffers(self) -> Floats | None:
-        """The model's buffers after this round as one flat vector; None if the round has not changed them so far."""
-        return self._buffer_update.values
 
     @property
     def members(self) -> int:
@@ -457,7 +448,9 @@ class RoundAccumulator:
             term: Term of this server.
             roster: The process ID of the worker at each worker index, or None for an unused index.
         """
-        replica, values, buffers = self._replica, self._apply_aggregate(), self.new_buffers
+        replica = self._replica
+        values = self._apply_aggregate()
+        buffers = self._buffer_update.values
         digest = replica.next_digest(self.plan, self.indexer, values, buffers)
         if replica.mutable_buffer_size is not None:
             replica.mutable_buffer_size = max(replica.mutable_buffer_size, self._buffer_update.changed_size)
@@ -475,8 +468,8 @@ class RoundAccumulator:
             targets = np.split(values[bucket.start : bucket.stop], [chunk.offset for chunk in chunks[1:]])
             for chunk, target in zip(chunks, targets, strict=True):
                 decode_add(chunk.values, self.plan.wire_dtype, target)
-        if self._residual is not None and self.residual_storage is not None:
-            self._residual[self.indexer] = self.residual_storage[:size]
+        if self.residual is not None and self.residual_storage is not None:
+            self.residual[self.indexer] = self.residual_storage[:size]
         return values
 
     def _aggregate(self, state: BucketSum, out: Floats) -> None:
@@ -491,7 +484,7 @@ class RoundAccumulator:
         bucket, wire_dtype = state.bucket, state.wire_dtype
         positions = slice(bucket.start, bucket.stop)
         encode: Callable[[Floats, WireDtype], Payload]
-        if self._residual is None:
+        if self.residual is None:
             update, encode = np.empty(bucket.size, np.float32), encode_view
             self._aggregate(state, update)
         else:
@@ -499,7 +492,7 @@ class RoundAccumulator:
                 self.residual_storage = np.empty(self.plan.count, np.float32)
             update, encode = self.residual_storage[positions], encode_and_subtract
             self._aggregate(state, update)
-            update += self._residual[slice_indexer(self.indexer, positions)]
+            update += self.residual[slice_indexer(self.indexer, positions)]
         return [
             self._make_chunk(bucket, offset, encode(update[offset : offset + length], wire_dtype), included)
             for offset, length in chunk_ranges(bucket, int(message_bytes / wire_dtype.itemsize))

@@ -19,7 +19,7 @@ from collections.abc import Collection
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.model_size_policy import PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MemoryPolicy
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_num_coordinates
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
@@ -344,7 +344,7 @@ class AutoTuner:
             # Smaller rounds save memory. Use them if the sweep has time to spare, or if their round trips cost little.
             spare = (min_sweep_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S) / HYSTERESIS_FACTOR
             cheap = model_s / max(rtt_s / MAX_LATENCY_FRACTION, MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR)
-            affordable = max(spare, min(cheap, PREFERRED_SWEEP_LENGTH_LARGE_MODEL))
+            affordable = max(spare, min(cheap, self._policy.busy_link_sweep_length))
             length = max(length, min(self._policy.preferred_sweep_length, affordable))
         length = min(MAX_SWEEP_LENGTH, max(self._policy.min_sweep_length, length))
         if not _is_within(length / self.sweep_length, HYSTERESIS_FACTOR):

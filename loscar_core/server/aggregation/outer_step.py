@@ -170,19 +170,19 @@ class MatrixIndex:
 def _whiten(blocks: Floats, strength: float, max_gain: float) -> None:
     """Apply the rule in the module's docstring to `blocks`, of shape (blocks, rows, columns), in place."""
     norms = _row_norms(blocks)
-    rows = blocks * _ratio(_ROUNDED_NORM, norms)
+    rows = blocks * safe_ratio(_ROUNDED_NORM, norms)
     np.rint(rows, out=rows)
     gram = (rows @ rows.transpose(0, 2, 1)).astype(np.float64) / _ROUNDED_NORM**2
     # A column of `rows` can be √(number of rows) times as long as a row.
     mixing_norm = _ROUNDED_NORM / blocks.shape[1] ** 0.5
     mixing = _inverse_power(gram, WHITENING_EXPONENT if blocks.shape[2] >= MIN_LONG_ROW else 0.5)
-    whitened = np.rint(mixing * _ratio(mixing_norm, _row_norms(mixing))).astype(np.float32) @ rows
+    whitened = np.rint(mixing * safe_ratio(mixing_norm, _row_norms(mixing))).astype(np.float32) @ rows
 
     lengths = _row_norms(whitened)
-    cosines = _ratio(_row_products(whitened, rows), lengths * _ROUNDED_NORM)
+    cosines = safe_ratio(_row_products(whitened, rows), lengths * _ROUNDED_NORM)
     gains = 1 / np.clip(cosines**GAIN_EXPONENT, 1 / max_gain, 1)
     weights = strength * np.minimum(1, lengths * (MAX_NOISE_GAIN / (mixing_norm * _ROUNDED_NORM))) ** 2
-    whitened *= _ratio(weights * gains, lengths) * norms
+    whitened *= safe_ratio(weights * gains, lengths) * norms
     blocks *= 1 - weights
     blocks += whitened
 
@@ -215,7 +215,8 @@ def _row_norms(blocks: np.ndarray) -> np.ndarray:
     return norms
 
 
-def _ratio(numerators: np.ndarray | float, denominators: np.ndarray) -> np.ndarray:
-    """Divide elementwise; the result is 0 where the denominator is 0."""
-    ratios: np.ndarray = np.divide(numerators, denominators, out=np.zeros_like(denominators), where=denominators > 0)
+def safe_ratio(numerators: np.ndarray | float, denominators: np.ndarray, fill: float = 0.0) -> np.ndarray:
+    """Divide elementwise; the result is `fill` where the denominator is 0."""
+    ratios = np.full(denominators.shape, fill, np.result_type(numerators, denominators))
+    np.divide(numerators, denominators, out=ratios, where=denominators > 0)
     return ratios

@@ -162,8 +162,8 @@ class TopKAccumulator(RoundAccumulator):
             touched[self._indices[bucket.index, slot] - bucket.start] = True
         union = np.flatnonzero(touched).astype(np.int64, copy=False) + bucket.start
         update = aggregate(state.weights, self._iter_updates_on_union(state, union), union.size)
-        if self._residual is not None:
-            update += self._residual[union]
+        if self.residual is not None:
+            update += self.residual[union]
         sent = np.empty_like(update)
         chunks = []
         for chunk in encode_sparse_chunks(bucket, union, update, wire_dtype, message_bytes):
@@ -181,12 +181,12 @@ class TopKAccumulator(RoundAccumulator):
                 )
             )
         values = self._replica.vector[union] + sent
-        self._closed[bucket.index] = _ClosedBucket(union, values, None if self._residual is None else update - sent)
+        self._closed[bucket.index] = _ClosedBucket(union, values, None if self.residual is None else update - sent)
         return chunks
 
     def _apply_aggregate(self) -> Floats:
         closed = [self._closed.pop(bucket.index) for bucket in self.parameter_buckets]
-        if self._residual is not None:
+        if self.residual is not None:
             for result in closed:
-                self._residual[result.indices] = result.residual
+                self.residual[result.indices] = result.residual
         return np.concatenate([result.values for result in closed])

@@ -33,7 +33,7 @@ import numpy as np
 
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, Payload, WireDtype, decode_add
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.server.aggregation.outer_step import OuterStep
+from loscar_core.server.aggregation.outer_step import OuterStep, safe_ratio
 
 UPDATE_NORM_EXPONENT = 4
 EXTRAPOLATION_EXPONENT = 1.5
@@ -173,12 +173,13 @@ def aggregate(
     weighted = stacked * direction_weights
     summed_length = weighted.sum(axis=0)
     target_length = np.maximum((stacked * length_weights).sum(axis=0), stacked.sum(axis=0) * weights.min_weight)
-    factors = _ratio(target_length, summed_length)
+    factors = safe_ratio(target_length, summed_length, fill=1.0)
     agreement = None
     if weights.extrapolation_exponent and len(lengths) > 1:
         total_length = block_norms(total)
-        agreement = _mean_cosine(weighted, total_length)
-        disagreement = _ratio(summed_length, total_length)
+        if weights.outer_step is not None:
+            agreement = _mean_cosine(weighted, total_length)
+        disagreement = safe_ratio(summed_length, total_length, fill=1.0)
         disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
         max_extrapolation = np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR)
         factors *= np.minimum(disagreement**weights.extrapolation_exponent, max_extrapolation)
@@ -210,9 +211,3 @@ def _accumulate(total: Floats, weight: float, update: Floats | EncodedUpdate) ->
         total += update
     else:
         total += np.float32(weight) * update
-
-
-def _ratio(numerators: np.ndarray, denominators: np.ndarray) -> np.ndarray:
-    """Divide elementwise; the result is 1 where the denominator is 0."""
-    ratios: np.ndarray = np.divide(numerators, denominators, out=np.ones_like(numerators), where=denominators > 0)
-    return ratios

@@ -4,7 +4,7 @@ A member is one stream, identified by its name and process ID. It has two states
 transitions: `MemberState` says how it participates in rounds, and `ReplicationState` says what the server sends to it.
 An active member is always in the replication state `READY`.
 
-Only this module assigns to the fields of a member, of its replication progress and of its statistics.
+Only this module changes these states.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from enum import Enum, auto
 
 from loscar_core.backports import StrEnum
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
-from loscar_core.protocol.messages import AggregateChunk, Contribution, Heartbeat, Hello, PartialSnapshot, WorkerReport
+from loscar_core.protocol.messages import AggregateChunk, Heartbeat, Hello, PartialSnapshot, WorkerReport
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices
@@ -186,22 +186,9 @@ class ReplicationProgress:
         self.backlog_rounds = self.backlog_bytes = 0
         self.resync_sent = False
 
-    def defer_chunks(self, chunks: Sequence[AggregateChunk]) -> None:
-        self.deferred_chunks = chunks
-
     def pop_deferred_chunks(self) -> Sequence[AggregateChunk]:
         chunks, self.deferred_chunks = self.deferred_chunks, ()
         return chunks
-
-    def on_resync_sent(self) -> None:
-        self.resync_sent = True
-
-    def set_chunk_bytes(self, chunk_bytes: int) -> None:
-        self.chunk_bytes = chunk_bytes
-
-    def extend_lease_until(self, deadline_s: float) -> None:
-        """Keep the worker from timing out until this server time, or until it confirms that it has loaded the model."""
-        self.load_deadline_s = deadline_s
 
 
 @dataclass(slots=True)
@@ -278,23 +265,10 @@ class MemberStats:
         if committed_round is not None:
             self.staleness = max(0, committed_round - heartbeat.round)
 
-    def record_transfer(self, now: float) -> None:
-        self.last_transfer_s = now
-
-    def record_steps(self, contribution: Contribution) -> None:
-        self.local_steps = contribution.local_steps
-        self.overlap_steps = contribution.overlap_steps
-
     def record_latency(self, seconds: float) -> None:
         self._latencies_s.append(seconds)
         self.latency_s = statistics.median(self._latencies_s)
         self.recent_latency_s = statistics.median(list(self._latencies_s)[-RECENT_LATENCY_SAMPLES:])
-
-    def count_contribution(self) -> None:
-        self.rounds_contributed += 1
-
-    def count_switch_to_straggler(self) -> None:
-        self.num_demotions += 1
 
 
 @dataclass(slots=True, eq=False)
@@ -311,7 +285,8 @@ class Member:
         replication: How up to date its copy of the global model is, and what is queued for it.
         stats: Its counters and measurements.
         straggler_aggregator: The aggregator of its asynchronous rounds; None unless it is a straggler.
-        is_contributing: Whether it has contributed since it joined or last missed a round.
+        is_contributing: Whether it has contributed since it joined or last missed a round. New rounds leave out the
+            other members (R11).
         stop_acked: Whether it has requested the end of the run, or repeated such a request.
     """
 
@@ -326,23 +301,17 @@ class Member:
     straggler_aggregator: Aggregator | None = None
     is_contributing: bool = False
     stop_acked: bool = False
+    name: str = field(init=False)
+    incarnation: bytes = field(init=False)
+    worker_id: bytes = field(init=False)
     _logged: set[OneTimeWarning] = field(default_factory=set)
 
     def __post_init__(self) -> None:
+        self.name = self.hello.name
+        self.incarnation = self.hello.incarnation
+        self.worker_id = worker_id_of(self.incarnation)
         self.stats.joined_s = self.last_seen_s
         self.replication.partial_snapshot = self.stats._partial_snapshot = self.hello.partial_snapshot
-
-    @property
-    def name(self) -> str:
-        return self.hello.name
-
-    @property
-    def incarnation(self) -> bytes:
-        return self.hello.incarnation
-
-    @property
-    def worker_id(self) -> bytes:
-        return worker_id_of(self.hello.incarnation)
 
     @property
     def is_ready(self) -> bool:
@@ -400,14 +369,6 @@ class Member:
     def become_gone(self) -> None:
         self._set_state(MemberState.GONE)
 
-    def mark_contributing(self) -> None:
-        """Let new rounds include the worker as soon as its copy of the global model is up to date."""
-        self.is_contributing = True
-
-    def mark_lagging(self) -> None:
-        """Leave the worker out of new rounds until it sends an update again."""
-        self.is_contributing = False
-
     def on_contribution(self, now: float) -> None:
         """Record that a contribution message arrived, even if it is too late for its round."""
         self.is_contributing = True
@@ -416,16 +377,10 @@ class Member:
     def on_round_missed(self, waited_s: float) -> None:
         """Suspend the member after a round waited `waited_s` seconds and was committed without it."""
         self.become_suspended()
-        self.mark_lagging()
+        self.is_contributing = False
         self.stats.rounds_missed += 1
         # The wait is a lower bound of the latency. Without it, a worker that slowed down would miss every round.
         self.stats.record_latency(waited_s)
-
-    def renew_lease(self, now: float) -> None:
-        self.last_seen_s = now
-
-    def acknowledge_stop(self) -> None:
-        self.stop_acked = True
 
     def should_warn_once(self, notice: OneTimeWarning) -> bool:
         """Mark `notice` as logged for this member, and return True if it was not marked before."""

@@ -216,18 +216,13 @@ class MemberTable:
         self.join_wait_start_s = now
         self.first_loss_s: float | None = None
         self.reconnect_deadline_s = now
-        self._names = NameRegistry()
+        self.names = NameRegistry()
         self._by_last_seen: OrderedDict[int, Member] = OrderedDict()  # The member that was silent longest is first.
         self._sorted_by_slot: list[Member] | None = None  # A cache, which every join and departure resets.
         self._peak_size = 0
 
     def __len__(self) -> int:
         return len(self.by_peer)
-
-    @property
-    def roster(self) -> list[bytes | None]:
-        """The ID of the worker process at each worker index, as of the open round."""
-        return self.slots.roster
 
     def workers(self) -> list[Member]:
         """Return all connected workers, ordered by their index in the run. The caller must not modify the list."""
@@ -251,14 +246,11 @@ class MemberTable:
         """Return the IDs of the streams that receive the aggregates and commits of the synchronous rounds."""
         return tuple(peer for peer, m in self.by_peer.items() if m.is_streaming and m.straggler_aggregator is None)
 
-    def find_by_name(self, name: str) -> Member | None:
-        return self._names.by_name.get(name)
-
     def set_chunk_sizes(self, sizes: Mapping[int, int]) -> None:
         """Set each member's message size from `sizes` (bytes by stream ID). Broadcasts use the smallest size."""
         default = self._limits.sizes.message_bytes
         for peer, member in self.by_peer.items():
-            member.replication.set_chunk_bytes(sizes.get(peer, default))
+            member.replication.chunk_bytes = sizes.get(peer, default)
         self.chunk_bytes = min((sizes.get(peer, default) for peer in self.streaming_peers()), default=default)
 
     # Joining and leaving
@@ -284,12 +276,12 @@ class MemberTable:
             raise MalformedMessageError(f"the hello reports round {hello.position.round} without a term")
         if not 0 < len(hello.name) <= MAX_WORKER_NAME_LENGTH or not hello.name.isprintable():
             raise ConfigError(f"a worker's name must be 1 to {MAX_WORKER_NAME_LENGTH} printable characters")
-        hello = replace(hello, name=self._names.resolve(hello, self._limits.worker_timeout_s, now))
+        hello = replace(hello, name=self.names.resolve(hello, self._limits.worker_timeout_s, now))
         if hello.incarnation == EVICTED_ENTRIES_KEY:
             raise ConfigError("an incarnation of zeros is reserved and cannot identify a worker")
         if self.departures.is_superseded(hello.incarnation):
             raise SupersededError(f"a newer worker named {hello.name!r} has taken over")
-        replaces_member = self.find_by_name(hello.name) is not None
+        replaces_member = self.names.by_name.get(hello.name) is not None
         if len(self) - replaces_member >= self._limits.max_workers:
             raise RejectedError(f"the server is full: {self._limits.max_workers} members")
         if hello.slot is not None:
@@ -313,18 +305,18 @@ class MemberTable:
             if hello.was_cut:
                 member.stats.continue_after_cut(previous)
         self.by_peer[peer] = self._by_last_seen[peer] = member
-        self._names.add(member)
+        self.names.add(member)
         self._sorted_by_slot = None
         self._peak_size = max(self._peak_size, len(self))
         if not hello.was_cut:
-            self.restart_start_delay(now)
+            self.join_wait_start_s = now
         self._track_first_loss(now)
         return member
 
     def remove(self, member: Member, reason: LeaveReason, detail: str, now: float) -> Departure:
         """Remove a worker, and reserve its index in the run for a limited time in case it returns."""
         del self.by_peer[member.peer], self._by_last_seen[member.peer]
-        self._names.remove(member)
+        self.names.remove(member)
         self._sorted_by_slot = None
         member.become_gone()
         if member.hello.was_cut and reason is LeaveReason.STREAM_CLOSED:
@@ -334,21 +326,18 @@ class MemberTable:
         self._track_first_loss(now)
         return self.departures.add(member, reason, detail, now, capacity)
 
-    def restart_start_delay(self, now: float) -> None:
-        self.join_wait_start_s = now
-
     def _track_first_loss(self, now: float) -> None:
         if not self.by_peer:
             self.first_loss_s = None
         elif self.first_loss_s is None:
-            num_absent = len(self.slots.reserved_names(now) - self._names.by_name.keys())
+            num_absent = len(self.slots.reserved_names(now) - self.names.by_name.keys())
             if num_absent and len(self) + num_absent >= (self._limits.min_workers or 0):
                 self.first_loss_s = now
 
     # Leases
 
     def renew_lease(self, member: Member, now: float) -> None:
-        member.renew_lease(now)
+        member.last_seen_s = now
         self._by_last_seen.move_to_end(member.peer)
 
     def renew_leases_while_loading_model(self, now: float) -> None:

@@ -119,19 +119,6 @@ class ServerState:
             for text in self.absence_warnings.pop_due():
                 self.warn(text)
 
-    def set_handler(self, handler: PhaseHandler) -> None:
-        """Pass all further events to `handler`."""
-        self.handler = handler
-
-    def forget_layout(self) -> None:
-        """Forget the names and shapes of the model's tensors, so that the next worker to join defines them."""
-        self.layout = None
-
-    @property
-    def stop_reason(self) -> str | None:
-        """Reason why the run is ending, or None."""
-        return self.ending.stop_reason
-
     @property
     def replica(self) -> GlobalModelReplica | None:
         """The server's copy of the global model, or None if it has none yet."""
@@ -174,7 +161,7 @@ class ServerState:
                 config=self.config,
                 heartbeat_s=self.limits.heartbeat_s,
                 lease_s=self.limits.worker_timeout_s,
-                roster=tuple(incarnation or b"" for incarnation in self.members.roster),
+                roster=tuple(incarnation or b"" for incarnation in self.members.slots.roster),
                 elapsed_s=self.handler.elapsed_s(self.now),
                 pending_workers=self.handler.num_workers_awaited_at_start,
                 recovering=self.replica is None and expects_recovery,
@@ -258,15 +245,11 @@ class PhaseHandler:
     def __init__(self, server: ServerState) -> None:
         self.server = server
         self.members = server.members
+        self.limits = server.limits
 
     @property
     def now(self) -> float:
-        """Server time of the current event, in seconds."""
         return self.server.now
-
-    @property
-    def limits(self) -> ServerLimits:
-        return self.server.limits
 
     def on_enter(self) -> None:
         """Take over the members that are already connected when this handler is installed."""

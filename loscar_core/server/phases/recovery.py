@@ -108,7 +108,7 @@ class Recovery(PhaseHandler):
             self._donor_failed = True
             self.server.enter_phase(ServerPhase.RECOVERING if self.is_recovering else ServerPhase.WAITING)
         if self.server.phase is ServerPhase.WAITING and not self.members.by_peer:
-            self.server.forget_layout()  # No remaining worker has this model.
+            self.server.layout = None  # No remaining worker has this model.
 
     def _holders(self) -> list[ReplicaReport]:
         """Return the reports of the connected workers whose copy of the global model includes a committed round."""
@@ -188,7 +188,7 @@ class Recovery(PhaseHandler):
     def _chosen_donor(self) -> Member | None:
         """Return the member that `--init-from-worker` names, if it has joined."""
         name = self.limits.init_from_worker
-        return None if name is None else self.members.find_by_name(name)
+        return None if name is None else self.members.names.by_name.get(name)
 
     @property
     def _majority_deadline_s(self) -> float:
@@ -378,7 +378,7 @@ class Recovery(PhaseHandler):
         """End the run. The checkpoint's model becomes the final model; without a checkpoint there is none."""
         if self._checkpoint is not None:
             training = self._run_from(self._checkpoint)
-            self.server.set_handler(training)
+            self.server.handler = training
             training.finish(reason)
             return
         self.server.enter_phase(ServerPhase.FINISHED)

@@ -119,7 +119,7 @@ class Training(PhaseHandler):
         else:
             self._report_changed_limits(config)
         server.config = run_config
-        server.members.restart_start_delay(server.now)
+        server.members.join_wait_start_s = server.now
         server.enter_phase(ServerPhase.SYNCING)
 
     def _report_changed_limits(self, recovered: RunConfig) -> None:
@@ -241,7 +241,7 @@ class Training(PhaseHandler):
     def should_adopt_worker_replica(self, hello: Hello) -> bool:
         server, unconfirmed = self.server, self._unconfirmed
         is_unconfirmed = server.phase is ServerPhase.RUNNING and server.now < unconfirmed.confirmed_at_s
-        if server.stop_reason is not None or not (is_unconfirmed or server.phase is ServerPhase.SYNCING):
+        if server.ending.stop_reason is not None or not (is_unconfirmed or server.phase is ServerPhase.SYNCING):
             return False
         if not unconfirmed.is_conflicting(hello, self.aggregator.replica):
             return False
@@ -271,10 +271,10 @@ class Training(PhaseHandler):
         if num_late:
             first_late = next(member.name for member in workers if not member.is_ready)
             self.server.log(f"not waiting for {first_late} any longer: {num_late} workers are not ready")
-        self.clock.start(self.now)
+        self.clock.started_s = self.now
         self.server.enter_phase(ServerPhase.RUNNING)
         for member in workers:
-            member.mark_contributing()  # The first round includes every ready member.
+            member.is_contributing = True  # The first round includes every ready member.
         plan = self._next_plan()
         last_round = replica.position.round
         async_applied = {
@@ -384,7 +384,7 @@ class Training(PhaseHandler):
             server.emit(fx.AsyncUpdateApplied(position, accumulator.plan, weights, member.incarnation, previous_digest))
             if straggler.ended:
                 self._lost_progress.on_straggler_complete(member)
-        if server.stop_reason is None and straggler.can_return_to_sync_rounds:
+        if server.ending.stop_reason is None and straggler.can_return_to_sync_rounds:
             server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
             self._promote(straggler)
 
@@ -394,7 +394,7 @@ class Training(PhaseHandler):
         while guard.notices:
             self.server.log(guard.notices.pop(0))
         for name, quarantine in guard.quarantined.items():
-            member = self.members.find_by_name(name)
+            member = self.members.names.by_name.get(name)
             if member is not None and quarantine.has_diverged:
                 text = f"worker {name} has diverged: its updates were far too large for {quarantine.steps} steps"
                 self.server.reject_peer(member.peer, DivergedError(text))
@@ -431,12 +431,12 @@ class Training(PhaseHandler):
                 name not in self.server.ending.lost_progress
                 and len(self.server.ending.lost_progress) < self.limits.max_workers
             ):
-                self.server.ending.record_missing_updates(name, reason)
+                self.server.ending.lost_progress[name] = reason
                 self.server.warn(describe_missing_final_update(name, reason))
                 self._notify_of_lost_progress(name)
 
     def _notify_of_lost_progress(self, name: str) -> None:
-        if (member := self.members.find_by_name(name)) is not None:
+        if (member := self.members.names.by_name.get(name)) is not None:
             self.server.send(
                 member, LogMessage(describe_missing_final_update(name, self.server.ending.lost_progress[name]))
             )
@@ -453,7 +453,7 @@ class Training(PhaseHandler):
         while (accumulator := self.aggregator.open_round) is not None and (
             barrier := self.aggregator.barrier
         ) is not None:
-            stopping = self.server.stop_reason is not None
+            stopping = self.server.ending.stop_reason is not None
             stragglers_pending = bool(self.stragglers.unfinished)
             decision = barrier.decide(self.now, bucket=bucket, stopping=stopping, stragglers_pending=stragglers_pending)
             barrier.record_decision(decision, self.now)
@@ -488,7 +488,7 @@ class Training(PhaseHandler):
 
     def _restart(self, plan: RoundPlan, returned: Collection[Member]) -> None:
         for member in returned:
-            member.mark_contributing()  # A restarted process has had no round to contribute to yet.
+            member.is_contributing = True  # A restarted process has had no round to contribute to yet.
         self._open(plan, reopened=True)
         self._announce()
 
@@ -503,7 +503,7 @@ class Training(PhaseHandler):
 
         A run that is stopping finishes once no worker can be expected anymore.
         """
-        stop_reason = self.server.stop_reason
+        stop_reason = self.server.ending.stop_reason
         promotion_s = self._promotion_time(barrier)
         if promotion_s is not None and (self.now >= promotion_s or stop_reason is not None):
             self._promote_all()
@@ -520,7 +520,7 @@ class Training(PhaseHandler):
         server, aggregator = self.server, self.aggregator
         replica = aggregator.replica
         plan = accumulator.plan
-        previous_digest, roster = replica.digest, self.members.roster
+        previous_digest, roster = replica.digest, self.members.slots.roster
         aggregator.commit(server.terms.current, self.now)
         is_urgent = aggregator.late_members or any(map(is_slowed_by_its_limit, self.members.active()))
         slow = find_straggler(aggregator) if is_urgent or aggregator.tuner.is_due(self.now) else None
@@ -573,11 +573,11 @@ class Training(PhaseHandler):
             server.ending.stop("the duration is over")
         if max_rounds is not None and last_round >= max_rounds:
             server.ending.stop("all rounds are done")
-        return self.aggregator.next_plan(stopping=server.stop_reason is not None)
+        return self.aggregator.next_plan(stopping=server.ending.stop_reason is not None)
 
     def _open(self, plan: RoundPlan, *, reopened: bool = False) -> None:
         if plan.kind is RoundKind.END:
-            self._end(self.server.stop_reason or "the run is over")
+            self._end(self.server.ending.stop_reason or "the run is over")
             return
         if (change := self.members.slots.apply_roster_changes()) is not None:
             # Paused members need this too, since a catch-up does not include the roster.
@@ -605,7 +605,7 @@ class Training(PhaseHandler):
             self._report_lost_progress(self._lost_progress.on_run_finished())
         self.server.enter_phase(ServerPhase.FINISHED)
         self.aggregator.end()
-        self.clock.end(self.now)
+        self.clock.ended_s = self.now
         self.server.emit(fx.RunFinished(reason))
         if self._has_final_round:
             self._promote_all()  # Stragglers also receive the final global model.
@@ -635,5 +635,5 @@ class Training(PhaseHandler):
             yield barrier.next_deadline(self.now)
         yield self._promotion_time(barrier)
         yield from barrier.pending_workers.values()
-        if self.server.stop_reason is not None:
+        if self.server.ending.stop_reason is not None:
             yield barrier.no_workers_deadline(self.now)

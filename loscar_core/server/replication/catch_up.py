@@ -224,7 +224,7 @@ class CatchUpSender:
             member.require_resync()
             return []
         effects = self._catch_up(member, now, TermHistory(), None)
-        member.replication.on_resync_sent()
+        member.replication.resync_sent = True
         return [LogLine(f"{member.name}: its replica diverged at round {round_}"), *effects]
 
     def on_outbox_empty(self, member: Member, now: float) -> list[ServerEffect]:
@@ -294,7 +294,7 @@ class CatchUpSender:
         messages: list[ServerMessage] = [announcement]
         if announcement.replay:
             messages += self._log.chunks_after(announcement.base_round + announcement.resume_offset)
-            member.replication.extend_lease_until(now + self._limits.round_timeout_s)
+            member.replication.load_deadline_s = now + self._limits.round_timeout_s
         while patch is not None and patch.offset < patch.total:
             messages.append(next_snapshot_chunk(state, patch))
         while member.replication.transfer is not None and member.replication.transfer.indices is not None:
@@ -308,7 +308,7 @@ class CatchUpSender:
         if not self._withholds_aggregates(member):
             # After a cut, the same aggregates might use up every stream before the worker has sent anything.
             if member.hello.was_cut:
-                member.replication.defer_chunks(aggregates)
+                member.replication.deferred_chunks = aggregates
             else:
                 messages += aggregates
         messages += self._next_snapshot_messages(member, now)
@@ -326,7 +326,7 @@ class CatchUpSender:
                 messages += self._aggregator.open_round.aggregated_chunks()
             member.finish_snapshot()
             if transfer.indices is None and self._avoids_snapshots:
-                member.replication.extend_lease_until(now + self._limits.round_timeout_s)
+                member.replication.load_deadline_s = now + self._limits.round_timeout_s
         return messages
 
     def _withholds_aggregates(self, member: Member) -> bool:
@@ -396,6 +396,6 @@ class CatchUpSender:
                 if member.replication.backlog_rounds <= self._limits.max_backlog_rounds:
                     continue
                 if member.replication.transfer is None and member.replication.backlog_bytes < max_backlog_bytes:
-                    member.mark_lagging()  # It is too far behind to contribute to the next round (R11).
+                    member.is_contributing = False  # It is too far behind to contribute to the next round (R11).
                 else:
                     member.pause_streaming(state, self._sizes.min_snapshot_chunk_size)

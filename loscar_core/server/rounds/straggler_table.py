@@ -46,7 +46,7 @@ class StragglerTable:
             return False
         aggregator = self._aggregators[member.worker_id] = StragglerAggregator(sync, member, now, storage)
         member.become_straggler(aggregator)
-        member.stats.count_switch_to_straggler()
+        member.stats.num_demotions += 1
         sync.disconnected.remove(member)
         return True
 

@@ -222,7 +222,8 @@ class SyncAggregator(Aggregator):
         if not self._is_participant(member):
             return False
         if message.bucket == 0 and message.offset == 0:
-            member.stats.record_steps(message)
+            member.stats.local_steps = message.local_steps
+            member.stats.overlap_steps = message.overlap_steps
             self.weighting.work.on_contribution(
                 member.name,
                 member.incarnation,
@@ -232,11 +233,11 @@ class SyncAggregator(Aggregator):
             )
         if not accumulator.add(member.slot, message):
             return False
-        member.stats.record_transfer(now)
+        member.stats.last_transfer_s = now
         if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 member.stats.record_latency(max(0.0, now - aggregator.pause_end_s))
-            member.stats.count_contribution()
+            member.stats.rounds_contributed += 1
         if self.barrier is not None:
             self.barrier.on_bucket_received(member, message.bucket, now)
         return True
@@ -336,7 +337,7 @@ class SyncAggregator(Aggregator):
         assert accumulator is not None
         assert self.barrier is not None
         plan = accumulator.plan
-        accumulator.commit(term, self.members.roster)
+        accumulator.commit(term, self.members.slots.roster)
         self._update_copies(accumulator.indexer)
         complete_slots = accumulator.fully_contributed_slots()
         self.late_members = [
@@ -388,7 +389,7 @@ class SyncAggregator(Aggregator):
         if self.residual is None:
             self.residual = self._allocate_residual()
             if self.open_round is not None:
-                self.open_round.attach_error_feedback_residual(self.residual)
+                self.open_round.residual = self.residual
         self.residual[indexer] += update
         self._update_copies(indexer)
         self.async_applied[incarnation] = entry

@@ -434,7 +434,7 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     server.ready(1, 2)
     server.tick(server.now + 5)
     assert server.machine.phase is ServerPhase.RUNNING
-    assert server.machine.term == original.machine.term + 1
+    assert server.machine.terms.current == original.machine.terms.current + 1
     before = [len(d.received(1, AggregateChunk)) for d in (original, server)]
     for target in (original, server):
         contribute(target, 8)
@@ -444,7 +444,7 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     assert server.machine.replica is not None
     assert original.machine.replica is not None
     assert server.machine.replica.vector.tobytes() == original.machine.replica.vector.tobytes()
-    assert server.position == Position(original.machine.term + 1, original.round)
+    assert server.position == Position(original.machine.terms.current + 1, original.round)
     without = replace(state_of(trained_server(5).machine), residual=None)
     other = resumed_server(without)
     for peer in (1, 2):
@@ -470,7 +470,7 @@ def test_resume_restores_run_time_and_config_but_allows_new_end() -> None:
     assert server.machine.config.rounds == 5
     server.ready(1, 2)
     server.tick(server.now + 5)
-    assert server.machine.elapsed_s(server.now) == pytest.approx(saved.elapsed_s)
+    assert server.machine.handler.elapsed_s(server.now) == pytest.approx(saved.elapsed_s)
     contribute(server, 2)
     assert server.machine.current_round is not None
     assert server.machine.current_round.plan.kind is RoundKind.FINAL
@@ -500,7 +500,7 @@ def test_checkpoint_takes_precedence_over_older_worker_state(majority: bool) -> 
     else:
         server.tick(server.now + server.machine.limits.recovery_timeout_s)
     assert server.position == newer.replica.position
-    assert server.machine.term == newer.term + 1
+    assert server.machine.terms.current == newer.term + 1
 
 
 def test_recovery_waits_if_single_worker_is_ahead_of_checkpoint() -> None:
@@ -528,7 +528,7 @@ def test_new_term_exceeds_term_of_unreadable_checkpoint(tmp_path: Path, two_stat
     for peer in (1, 2):
         server.hello(peer)
     server.tick(server.now + 5)
-    assert server.machine.term == 7, "term 6 has committed rounds and must not be reused"
+    assert server.machine.terms.current == 7, "term 6 has committed rounds and must not be reused"
 
 
 @pytest.mark.parametrize("ahead", [True, False], ids=["the workers are ahead", "the checkpoint is ahead"])
@@ -682,8 +682,8 @@ def test_periodic_checkpoint_is_skipped_during_final_rounds(tmp_path: Path, writ
         server = scripted_driver(process)
         server.stop("it is enough")
         contribute(server, 1)
-        assert process.service.machine.aggregator is not None
-        assert process.service.machine.aggregator.is_final_round
+        assert process.service.machine.handler.aggregator is not None
+        assert process.service.machine.handler.aggregator.is_final_round
         last = saver._write_task
         for saved_at, writes in (saver._saved_at_s, False), (-math.inf, True):
             saver._saved_at_s = saved_at

@@ -243,7 +243,7 @@ def test_number_of_series_does_not_depend_on_peers() -> None:
             server.hello(peer, name=f"worker-{peer}-{'x' * (peer % 50)}")
             server.send(peer, Leave(reasons[peer % len(reasons)], f"detail {peer}"))
             error = (MalformedMessageError, RejectedError, UnknownError)[peer % 3](f"reason {peer}")
-            server.service.rejections.record(f"10.0.0.{peer}", f"name {peer}", error, 0.0)
+            server.service.admission.rejections.record(f"10.0.0.{peer}", f"name {peer}", error, 0.0)
         last = server.scrape()
         check_conventions(last)
         assert last.series == running

@@ -73,6 +73,6 @@ def test_cancellation_during_stream_shutdown_leaves_no_member(turns: int) -> Non
         handler.cancel()
         await asyncio.gather(handler, return_exceptions=True)
         assert len(machine.members) == 0
-        await asyncio.wait_for(service.wait_for_streams_closed(600), 30)
+        await asyncio.wait_for(service.streams.wait_until_empty(600), 30)
 
     asyncio.run(scenario())

@@ -84,7 +84,7 @@ def test_merge_from_payloads_matches_the_merge_from_arrays(
         worker.train()
         for _ in range(4):
             worker.run_round()
-        assert worker.engine.anchor.vector.tobytes() == worker.server.aggregator.replica.vector.tobytes()
+        assert worker.engine.anchor.vector.tobytes() == worker.server.handler.aggregator.replica.vector.tobytes()
         results.append(worker.flat_model.read_values())
     np.testing.assert_allclose(*results, atol=1e-6, rtol=0)
 
@@ -104,8 +104,10 @@ def test_backlog_of_encoded_merges_is_combined_without_loss(very_large_size: int
     """The worker takes no step while the server's residual moves the global model for three sweeps."""
     sizes = replace(SIZES, memory=replace(SIZES.memory, very_large_model_size=very_large_size))
     worker = LoneWorker(make_model(), WireDtype.INT2, sizes, local_steps=None)
-    assert worker.server.aggregator.residual is not None
-    worker.server.aggregator.residual[:] = np.random.default_rng(0).standard_normal(worker.engine.anchor.vector.size)
+    assert worker.server.handler.aggregator.residual is not None
+    worker.server.handler.aggregator.residual[:] = np.random.default_rng(0).standard_normal(
+        worker.engine.anchor.vector.size
+    )
     before = worker.engine.anchor.vector.copy()
     while worker.engine.anchor.position.round < 13:
         worker.deliver()

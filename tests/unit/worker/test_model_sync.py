@@ -249,11 +249,11 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     for _ in range(3):
         for worker in bench.workers:
             bench.step(worker)
-    rounds, steps = bench.machine.aggregator.replica.position.round, slow.stats.steps
+    rounds, steps = bench.machine.handler.aggregator.replica.position.round, slow.stats.steps
     for _ in range(60):
         for worker in quick:
             bench.step(worker)
-    assert bench.machine.aggregator.replica.position.round > rounds + 30
+    assert bench.machine.handler.aggregator.replica.position.round > rounds + 30
     assert slow.stats.steps == steps
     assert slow.engine.contribution_log.sent >= quick[0].engine.contribution_log.sent - 1
     assert len([waiting for waiting in slow.mailbox.updates if waiting.selection.size]) <= 4, "more than a sweep"
@@ -297,7 +297,7 @@ def test_worker_that_drains_while_a_round_waits_for_its_prefetch_loses_nothing(e
         leaver.advance_until_trainable()
         bench.step(other)
     assert leaver.primary.drained
-    np.testing.assert_allclose(bench.machine.aggregator.replica.vector, 1 + leaver.total_change / 2, atol=1e-6)
+    np.testing.assert_allclose(bench.machine.handler.aggregator.replica.vector, 1 + leaver.total_change / 2, atol=1e-6)
 
 
 class InPlaceMethod(LoscarSgd):
@@ -360,7 +360,7 @@ def test_workers_learn_with_incremental_copies_and_merges() -> None:
         assert copies.num_step_boundaries > 3
         for copy, record in product(copies.values.values(), worker.engine.contribution_log.records.values()):
             assert copy is None or not np.may_share_memory(copy.values(), record.sent), "it may be sent again"
-    assert (bench.machine.aggregator.replica.vector - 1 >= 0.9 * learned).all(), "rounds went without progress"
+    assert (bench.machine.handler.aggregator.replica.vector - 1 >= 0.9 * learned).all(), "rounds went without progress"
     learned = train(130)
     for worker in bench.workers:
         assert worker.finished
@@ -419,7 +419,7 @@ def test_large_model_ends_with_the_mean_progress(
         **config,
     )
     run_with_server_crash(bench, turns=1500)
-    plans = [entry.plan for entry in bench.machine.aggregator.replica.history.last(306)]
+    plans = [entry.plan for entry in bench.machine.handler.aggregator.replica.history.last(306)]
     assert {plan.selection for plan in plans} == {SelectionKind.RANGE}
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     for worker in bench.workers:
@@ -457,8 +457,8 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     bench = InMemoryCluster(1, size=size, local_steps=None)
     (worker,) = bench.workers
     bench.deliver()
-    assert bench.machine.aggregator is not None
-    tuner = bench.machine.aggregator.tuner
+    assert bench.machine.handler.aggregator is not None
+    tuner = bench.machine.handler.aggregator.tuner
     tracemalloc.start()
     try:
         for length, wire_dtype in product((4, 8), WireDtype):

@@ -245,7 +245,7 @@ def test_replicas_stay_equal_when_settings_change_between_rounds(seed: int) -> N
     )
 
     def randomize_settings() -> bool:
-        aggregator = run.machine.aggregator
+        aggregator = run.machine.handler.aggregator
         if aggregator is None:
             return False
         aggregator.tuner.count = rng.randint(1, run.layout.num_parameters)

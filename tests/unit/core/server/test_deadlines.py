@@ -339,10 +339,10 @@ def test_deadline_scales_with_the_size_of_the_round() -> None:
     """Four rounds take five seconds each on a slow link. The fifth is four times as large."""
     config = {"selection": SelectionKind.SWEEP, "density": 0.25}
     server = ScriptedServer(config=config, limits={"round_timeout_s": 1e4}).start(1, 2)
-    assert server.machine.aggregator is not None
+    assert server.machine.handler.aggregator is not None
     for round_ in range(1, 5):
         if round_ == 4:
-            server.machine.aggregator.tuner.count *= 4
+            server.machine.handler.aggregator.tuner.count *= 4
         server.contribute(1)
         server.tick(server.now + 5)
         server.contribute(2)
