@@ -47,7 +47,6 @@ class _SampleQueue:
 
     @property
     def size(self) -> int:
-        """Number of queued samples."""
         return sum(stop - start for start, stop in self.ranges)
 
     def pop(self, max_samples: int, epoch_length: int) -> SampleRange:
@@ -96,9 +95,7 @@ class _PendingBatches:
         return self._before_first_step and not self._taken_since_step
 
     def restart(self, external_batches: int) -> None:
-        """Begin an iteration over the data loader, with placeholders for the batches that it has from another
-        source.
-        """
+        """Begin a pass, with placeholders for the batches that the loader has from another source."""
         self._batches = deque([] for _ in range(external_batches))
         self._before_first_step = True
         self._taken_since_step = 0
@@ -194,7 +191,7 @@ class DataCursor:
     def begin_loader_pass(
         self, *, across_epochs: bool = False, external_batches: int = 0, batch_size: int | None = None
     ) -> int:
-        """Begin a pass (an iteration over the data loader) and return its number. Untrained batches are queued again.
+        """Begin a pass and return its number. Untrained batches are queued again.
 
         Args:
             across_epochs: If True, yield only full batches and continue across epochs until `end_loader_pass`.
@@ -266,7 +263,7 @@ class DataCursor:
         self.mark_trained(self._pending.count_step(self._pass_exhausted))
 
     def mark_trained(self, num_batches: int) -> None:
-        """Mark the oldest `num_batches` batches that the data loader has taken as trained."""
+        """Mark the oldest `num_batches` pending batches as trained."""
         self._trained.add(self._pending.pop(num_batches))
 
     def release_untrained_samples(self) -> None:

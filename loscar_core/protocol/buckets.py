@@ -23,10 +23,8 @@ class Bucket:
     """A range of a round's values that is aggregated as a unit.
 
     Attributes:
-        index: Index of the bucket in its round.
         start: First position of the bucket in the round's selection, or in the buffer vector if `is_buffer`.
         stop: Position after the bucket's last one.
-        is_buffer: Whether the bucket holds buffers, not parameters.
         alignment: The bucket's chunks start at multiples of this value.
     """
 
@@ -44,12 +42,9 @@ class Bucket:
 def make_buckets(
     num_selected: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes(), bucket_size: int | None = None
 ) -> tuple[Bucket, ...]:
-    """Return a round's buckets (ranges that are averaged as a unit): first for the parameters, then for the buffers.
+    """Return a round's buckets: first for the parameters, then for the buffers.
 
     Args:
-        num_selected: Number of coordinates that the round selects.
-        buffer_size: Number of values in the model's buffer vector.
-        sizes: Limits and alignment of the buckets.
         bucket_size: Size of the parameter buckets. By default it is a quarter of `num_selected`, within the limits.
     """
     buckets: list[Bucket] = []
@@ -67,7 +62,7 @@ def make_buckets(
 
 
 def chunk_ranges(bucket: Bucket, max_positions: int) -> Iterator[tuple[int, int]]:
-    """Split a range of values into messages, and yield (offset, length) of each.
+    """Split a bucket into chunks, and yield (offset, length) of each.
 
     The length is `max_positions`, rounded to a multiple of `bucket.alignment`.
     """

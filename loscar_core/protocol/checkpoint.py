@@ -18,8 +18,6 @@ class SavedState:
     Attributes:
         run_id: ID of the run, 16 bytes.
         term: Term of the server that saved the state.
-        config: Configuration of the run.
-        layout: Layout of the model.
         replica: The global model with its term, round, checksum, history and each worker's last included update.
         residual: The error-feedback residual, float32 of shape (num_parameters,); None if the server had none.
         elapsed_s: Run time in seconds.

@@ -56,7 +56,6 @@ def state_checksum(vector: Floats, buffers: Floats) -> int:
 
 
 def read_only_view(values: Floats) -> Floats:
-    """Return a read-only view of `values`."""
     view: Floats = values.view()
     view.flags.writeable = False
     return view
@@ -154,15 +153,13 @@ class GlobalModelReplica:
         """Write the result of a complete round into this copy of the global model.
 
         Args:
-            term: Term of the server that committed the round.
             plan: Plan of the round, which must directly follow `position.round`.
             indices: The round's coordinates. They are ignored for a dense round.
             values: New float32 values of those coordinates.
             buffers: New buffer vector, which is not copied, or None if the buffers are unchanged.
             digest: Result of `next_digest` for this round.
-            bitmaps: For each separately averaged range of the round, the workers that it includes.
-            roster: ID of the worker process that each bit of a bitmap stands for, or None for an unused bit.
-            members: Number of members that the round was opened for.
+            bitmaps: One bitmap per bucket; bit i is set if slot i contributed.
+            roster: Incarnation in each slot, or None for an unused slot.
         """
         if plan.round != self.position.round + 1:
             raise AssertionError(f"round {plan.round} committed on top of {self.position}")
@@ -180,17 +177,17 @@ class GlobalModelReplica:
         self.members = members
 
     def digest_at_position(self, position: Position) -> int | None:
-        """Return the checksum that this model had at `position` (a term and a round), or None if it is not recorded."""
+        """Return the checksum that this model had at `position`, or None if it is not recorded."""
         return self.digest if position == self.position else self.history.digest_at(position)
 
     def has_reached_position(self, position: Position) -> bool:
-        """Return whether this model is at `position` (a term and a round) or has passed it, ignoring checksums."""
+        """Return whether this model is at `position` or has passed it, ignoring checksums."""
         if position.round == 0:
             return self.position.round > 0 or self.position == position
         return position.round <= self.position.round and self.term_history.term_of(position.round) == position.term
 
     def descends_from(self, position: Position, digest: int) -> bool:
-        """Return whether this model is, or once was, at `position` (a term and a round) with the checksum `digest`.
+        """Return whether this model is, or once was, at `position` with the checksum `digest`.
 
         If the history no longer has the digest of that position, only the term of its round is compared.
         """

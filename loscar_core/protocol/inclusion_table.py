@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES, worker_id_of
 
@@ -25,7 +26,7 @@ class InclusionEntry:
 
     Attributes:
         round: Round of the contribution. For a straggler's update, the last round committed before it was applied.
-        buckets: Bitmap of the contribution's buckets (separately averaged ranges) that were included.
+        buckets: Bitmap of the contribution's buckets that were included.
         async_round: For a straggler's update, the number of its asynchronous round; otherwise 0.
     """
 
@@ -39,8 +40,14 @@ class InclusionEntry:
         return self.round, self.async_round
 
 
+class _PendingRound(NamedTuple):
+    round: int
+    bitmaps: tuple[bytes, ...]
+    roster: Sequence[bytes | None]
+
+
 class InclusionTable:
-    """Maps the ID of each worker process to the last round that averaged its update, and to the parts averaged.
+    """Maps each incarnation to its last contribution that is part of the global model.
 
     Rounds are recorded as bitmaps and converted to entries lazily, so recording a round takes the same time for any
     number of members.
@@ -48,22 +55,20 @@ class InclusionTable:
 
     def __init__(self, entries: Mapping[bytes, InclusionEntry] | None = None) -> None:
         self._entries: dict[bytes, InclusionEntry] = dict(entries or {})
-        self._pending: list[tuple[int, tuple[bytes, ...], Sequence[bytes | None]]] = []
+        self._pending: list[_PendingRound] = []
 
     def record_round(self, round_: int, bitmaps: Sequence[bytes], roster: Sequence[bytes | None]) -> None:
         """Record which workers' updates a committed round averaged.
 
         Args:
-            round_: Number of the round.
-            bitmaps: For each separately averaged range of the round, the workers that it includes. Bit s, counted
-                from the least significant, stands for `roster[s]`.
-            roster: The process ID at each worker index during that round. It is not copied, so the caller must
-                replace the list, not modify it, when an index is reassigned.
+            bitmaps: One bitmap per bucket; bit i is set if slot i contributed.
+            roster: The incarnation in each slot during that round. It is not copied, so the caller must replace the
+                list, not modify it, when a slot is reassigned.
         """
         frozen_bitmaps = tuple(bitmaps)
-        if self._pending and self._pending[-1][1] == frozen_bitmaps and self._pending[-1][2] is roster:
+        if self._pending and self._pending[-1].bitmaps == frozen_bitmaps and self._pending[-1].roster is roster:
             self._pending.pop()  # This round overwrites all entries of the previous one.
-        self._pending.append((round_, frozen_bitmaps, roster))
+        self._pending.append(_PendingRound(round_, frozen_bitmaps, roster))
         if len(self._pending) >= 32:
             self._apply_pending()
 
@@ -82,7 +87,9 @@ class InclusionTable:
                     self._entries.pop(incarnation, None)
                     self._entries[incarnation] = entry_by_mask[mask]
         capacity = (
-            max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1][2])) if self._pending else len(self._entries)
+            max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1].roster))
+            if self._pending
+            else len(self._entries)
         )
         self._pending.clear()
         if len(self._entries) > capacity:
@@ -92,7 +99,7 @@ class InclusionTable:
             self._entries = {EVICTED_ENTRIES_KEY: InclusionEntry(evicted_round), **self._entries}
 
     def record_async(self, entries: Mapping[bytes, InclusionEntry]) -> None:
-        """Record stragglers' asynchronous updates, by process ID. They are applied outside the regular rounds."""
+        """Record stragglers' asynchronous updates, by incarnation. They are applied outside the regular rounds."""
         if entries:
             self._apply_pending()
         for incarnation, entry in entries.items():
@@ -100,18 +107,18 @@ class InclusionTable:
             self._entries[incarnation] = entry
 
     def entry_for(self, incarnation: bytes) -> InclusionEntry:
-        """Return the last averaged update of the worker process with this ID, or an entry with round 0 if unknown."""
+        """Return the entry of `incarnation`, or an entry with round 0 if unknown."""
         self._apply_pending()
         return self._entries.get(incarnation, InclusionEntry())
 
     def entries_for_worker(self, incarnation: bytes) -> dict[bytes, InclusionEntry]:
-        """Return the last averaged update of each process of the worker that owns the process ID `incarnation`."""
+        """Return the entries of all incarnations of the worker that owns `incarnation`."""
         self._apply_pending()
         worker_id = worker_id_of(incarnation)
         return {i: entry for i, entry in self._entries.items() if worker_id_of(i) == worker_id}
 
     def latest_for_worker(self, incarnation: bytes) -> InclusionEntry:
-        """Return the last averaged update of the worker that owns the process ID `incarnation`; round 0 if unknown."""
+        """Return the latest entry of the worker that owns `incarnation`; round 0 if unknown."""
         return max(
             self.entries_for_worker(incarnation).values(), key=lambda entry: entry.sort_key, default=InclusionEntry()
         )
@@ -125,7 +132,7 @@ class InclusionTable:
         return incarnation in self._entries or round_ > self.entry_for(EVICTED_ENTRIES_KEY).round
 
     def workers_last_included_in(self, round_: int) -> dict[bytes, bytes]:
-        """Return the process ID, by worker ID, of each process whose last averaged update was in the round `round_`.
+        """Return the incarnations whose last included contribution was to round `round_`, by worker ID.
 
         Stragglers' asynchronous updates do not count.
         """
@@ -141,7 +148,7 @@ class InclusionTable:
         return {worker_id_of(incarnation): entry for incarnation, entry in by_age if incarnation != EVICTED_ENTRIES_KEY}
 
     def entries(self) -> dict[bytes, InclusionEntry]:
-        """Return a copy of all entries, by the ID of the worker process."""
+        """Return a copy of all entries, by incarnation."""
         self._apply_pending()
         return dict(self._entries)
 

@@ -112,10 +112,8 @@ class Hello:
     Attributes:
         protocol_version: The worker's `PROTOCOL_VERSION`.
         run_id: 16-byte ID of the run to join, or empty to join any run.
-        name: Name of the worker.
         incarnation: 16-byte ID of this worker process.
-        slot: The requested worker index, or None for the lowest free one.
-        layout: Layout of the worker's model.
+        slot: The requested slot, or None for the lowest free one.
         vector_checksum: CRC-32 of the anchor's parameters followed by its buffers.
         term: Highest term that the worker has seen; 0 for a new worker.
         members: Number of members of the last round that the worker committed.
@@ -339,7 +337,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """Reports that the worker has the global model at `position` (a term and a round), so it can join rounds."""
+    """Reports that the worker has the global model at `position`, so it can join rounds."""
 
     position: Position
 
@@ -383,7 +381,7 @@ class SnapshotHeader:
         position: Term and number of the model's last round.
         digest: Chained checksum of the model.
         term_history: Which term committed which rounds.
-        inclusion: The last update that the model includes from each worker process, by process ID.
+        inclusion: The last update that the model includes from each worker process, by incarnation.
         recent_rounds: The last committed rounds, oldest first.
         members: Number of members of the last committed round.
         config: Configuration of the run.
@@ -477,7 +475,7 @@ class CatchUp:
         base_round: Last round that the two replicas have in common.
         plans: Plans of the missed rounds, whose coordinates follow. If empty and not `full`, the worker is up to date.
         full: Whether the complete model follows.
-        inclusion: The last update that the model includes from each worker process, by process ID.
+        inclusion: The last update that the model includes from each worker process, by incarnation.
         recent_rounds: The server's last committed rounds, oldest first.
         members: Number of members of the last committed round.
         resume_offset: Number of values, or of replayed rounds, that the worker keeps from an interrupted transfer. With
@@ -523,7 +521,7 @@ class OpenRound:
 
 @dataclass(frozen=True, slots=True)
 class SlotAssignment:
-    """Assigns a slot (a worker index in the run) to the process with the ID `incarnation`. An empty ID frees it."""
+    """Assigns a slot to an incarnation. An empty incarnation frees the slot."""
 
     slot: int
     incarnation: bytes
@@ -531,7 +529,7 @@ class SlotAssignment:
 
 @dataclass(frozen=True, slots=True)
 class RosterChange:
-    """The worker indices that were reassigned since the previous round. It is sent before the next round's results."""
+    """The slots that were reassigned since the previous round. It is sent before the next round's results."""
 
     slots: tuple[SlotAssignment, ...]
 
@@ -572,7 +570,7 @@ class Commit:
         plan: Plan of the next round.
         elapsed_ms: Run time in milliseconds.
         pause_ms: Milliseconds until workers without fixed local steps contribute to the next round.
-        async_applied: The stragglers' updates that were applied since the last commit, by process ID.
+        async_applied: The stragglers' updates that were applied since the last commit, by incarnation.
     """
 
     round: int

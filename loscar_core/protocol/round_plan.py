@@ -78,10 +78,7 @@ class RoundPlan:
 
     Attributes:
         round: Number of the round, starting at 1.
-        kind: Purpose of the round.
-        selection: How its coordinates are selected.
         count: Number of selected coordinates, per worker in a top-k round. It is 0 for `RoundKind.END`.
-        wire_dtype: Dtype in which its values are sent.
     """
 
     round: int
@@ -94,7 +91,6 @@ class RoundPlan:
         return hash((self.round, self.count))  # The other fields rarely differ, and hashing enums is slow.
 
     def equals_except_round(self, other: RoundPlan) -> bool:
-        """Return whether the two plans are equal apart from their round numbers."""
         same_kind = self.kind is other.kind and self.selection is other.selection
         return same_kind and self.wire_dtype is other.wire_dtype and self.count == other.count
 
@@ -121,7 +117,7 @@ class RoundPlan:
     def buckets(
         self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes()
     ) -> tuple[Bucket, ...]:
-        """Return the ranges of the round's values that are averaged as units, including `buffer_size` buffer values."""
+        """Return the round's buckets, including those of `buffer_size` buffer values."""
         return _cached_buckets(self, seed, num_parameters, buffer_size, sizes)
 
     def checksum(self, seed: int, num_parameters: int, sizes: TransferSizes = TransferSizes()) -> int:
@@ -181,10 +177,6 @@ def plan_round(
     """Return the plan of round `round_`: a training round, or a final round or the end if training is over.
 
     Args:
-        config: Configuration of the run.
-        num_parameters: Number of parameters of the model.
-        sizes: Sizes that determine whether the model is large enough to need several final rounds.
-        round_: Number of the round.
         count: Number of coordinates in a regular round.
         wire_dtype: Wire dtype of a regular round.
         stopping: Whether the run must end, even if it has not reached `config.rounds`.
@@ -270,9 +262,7 @@ class RoundHistory:
         return plans if len(plans) == max(0, until - round_) else None
 
     def digest_at(self, position: Position) -> int | None:
-        """Return the model's checksum at `position` (a term and a round), or None if the history does not contain
-        it.
-        """
+        """Return the digest at `position`, or None if the history does not contain it."""
         for entry in reversed(self.entries):
             if entry.position == position:
                 return entry.digest

@@ -45,7 +45,7 @@ class TermHistory:
                 raise MalformedMessageError(f"term history {self.term_starts} is not strictly increasing")
 
     def with_commit(self, position: Position) -> TermHistory:
-        """Return the term history after a round was committed at `position` (a term and a round)."""
+        """Return the term history after a round was committed at `position`."""
         if self.term_starts and self.term_starts[-1][0] == position.term:
             return self
         return TermHistory((*self.term_starts, (position.term, position.round)))

@@ -24,7 +24,7 @@ from loscar_core.selection.selectors import Indices
 
 @dataclass(frozen=True, slots=True)
 class SparseChunk:
-    """The encoded contents of one message of a top-k bucket (a coordinate range of which only some values are sent).
+    """The encoded contents of one message of a top-k bucket.
 
     Attributes:
         offset: Number of values in the bucket's earlier chunks.
@@ -46,13 +46,11 @@ class SparseChunk:
 def encode_sparse_chunks(
     bucket: Bucket, indices: Indices, values: Floats, wire_dtype: WireDtype, message_bytes: int
 ) -> Iterator[SparseChunk]:
-    """Yield the encoded messages for the top-k values within one range of coordinates, in order.
+    """Yield the encoded messages for the top-k values of one bucket, in order.
 
     Args:
-        bucket: The bucket's range of coordinates.
         indices: Strictly increasing int64 coordinates in [bucket.start, bucket.stop).
         values: Finite float32 value of each coordinate. A float32 payload is a view of this array.
-        wire_dtype: Dtype in which the values are sent.
         message_bytes: Approximate size of a chunk, including its indices.
 
     Raises:
@@ -74,11 +72,9 @@ def encode_sparse_chunks(
 
 
 class SparseBucket:
-    """Reassembles the top-k values of one coordinate range from its messages, allocating memory only as they arrive.
+    """Reassembles the top-k values of one bucket from its messages, allocating memory only as they arrive.
 
     Args:
-        bucket: The bucket's range of coordinates.
-        wire_dtype: Dtype in which the values are sent.
         total: Number of values that the sender announced.
         max_magnitude: Largest accepted magnitude of a value, or None for no limit.
 
@@ -101,7 +97,6 @@ class SparseBucket:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all announced values have arrived."""
         return self._has_chunks and self.filled == self.total
 
     def add(self, message: Contribution | AggregateChunk) -> None:

@@ -52,7 +52,7 @@ class TransferSizes:
     that uses other values (see `checksum_salt`). Each process may choose the remaining attributes for itself.
 
     Attributes:
-        max_bucket_size: Maximum number of selected coordinates in a bucket (a range that is averaged as a unit).
+        max_bucket_size: Maximum number of selected coordinates in a bucket.
         min_bucket_size: Minimum number of selected coordinates in a bucket, except in the last one. Smaller buckets
             cost the server more time than they save on the network.
         min_buffer_bucket_size: Size of the first bucket of buffers. Each later bucket is as large as all earlier ones

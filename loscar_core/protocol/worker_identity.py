@@ -29,18 +29,17 @@ def make_incarnation_id(secret: bytes, nonce: bytes) -> bytes:
 
 
 def worker_id_of(incarnation: bytes) -> bytes:
-    """Return the worker ID: the prefix of the process ID `incarnation` that all processes of one worker share."""
+    """Return the worker ID: the prefix of `incarnation` that all processes of one worker share."""
     return incarnation[:-4] if incarnation.startswith(SECRET_DERIVED_ID_PREFIX) else incarnation
 
 
 def is_id_derived_from_secret(secret: bytes, incarnation: bytes) -> bool:
-    """Return whether the process ID `incarnation` was derived from the worker's `secret`."""
     return incarnation.startswith(SECRET_DERIVED_ID_PREFIX) and incarnation == make_incarnation_id(
         secret, incarnation[-4:]
     )
 
 
 def verify_incarnation_secret(secret: bytes, incarnation: bytes) -> None:
-    """Raise MalformedMessageError if the process ID `incarnation` was derived from a secret other than `secret`."""
+    """Raise MalformedMessageError if `incarnation` was derived from a secret other than `secret`."""
     if incarnation.startswith(SECRET_DERIVED_ID_PREFIX) and not is_id_derived_from_secret(secret, incarnation):
         raise MalformedMessageError("the incarnation belongs to another worker")

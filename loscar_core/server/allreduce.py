@@ -57,7 +57,7 @@ class _Result:
     """The mean of a finished all-reduce.
 
     Attributes:
-        call_ids: The calls whose tensors are in the mean, by the ID of the worker's process.
+        call_ids: The calls whose tensors are in the mean, by incarnation.
         has_quorum: Whether at least half of the expected workers took part. Only then do other callers receive this
             result, so that a single worker with a short timeout cannot decide for the run.
     """
@@ -105,7 +105,6 @@ class AllReducer:
     """Collects the workers' tensors by label and returns their mean.
 
     Args:
-        machine: The run's state machine, which provides the membership.
         limit_bytes: Memory for all tensors and results together.
     """
 
@@ -210,7 +209,7 @@ class AllReducer:
         return statuses
 
     def _open_calls(self) -> dict[str, list[_Call]]:
-        """Return the all-reduce calls that have no reply yet, grouped by label and ordered by worker index."""
+        """Return the all-reduce calls that have no reply yet, grouped by label and in slot order."""
         by_label: dict[str, list[_Call]] = {}
         for call in sorted(self._calls.values(), key=lambda call: call.member.slot):
             if call.reply is None:

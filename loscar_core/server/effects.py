@@ -62,7 +62,7 @@ class RunStarted:
         members: Number of connected workers.
         elapsed_s: Run time on earlier servers, in seconds.
         has_residual: Whether the error-feedback residual was recovered too, as it is from a checkpoint.
-        async_applied: The last asynchronous round of each slow worker whose update was applied after the global
+        async_applied: The last asynchronous round of each straggler whose update was applied after the global
             model's last round, by the ID of the worker's process.
     """
 
@@ -75,15 +75,14 @@ class RunStarted:
 
 @dataclass(frozen=True, slots=True)
 class AsyncUpdateApplied:
-    """Reports that a slow worker's asynchronous update was added to the server's error-feedback residual.
+    """Reports that a straggler's asynchronous update was added to the server's error-feedback residual.
 
     Later rounds move it from there into the global model.
 
     Attributes:
         position: Term and round of the global model.
-        plan: Settings of the worker's asynchronous round.
-        weights: Weights of the update, one entry per bucket (range of values).
-        incarnation: ID of the worker's process.
+        plan: Plan of the worker's asynchronous round.
+        weights: Weights of the update, one entry per bucket.
         previous_digest: Hash of the worker's copy of the global model before that round.
     """
 
@@ -100,15 +99,14 @@ class RoundCommitted:
 
     Attributes:
         position: Term and round of the global model after the round.
-        plan: The round's settings.
         duration_s: Seconds from its opening to its commit.
         members: Number of members that it was opened for.
-        weights: Weights of the contributions, one entry per bucket (a range of values that is averaged as a unit).
-        included: Slots (worker indices) whose complete contribution is included.
+        weights: Weights of the contributions, one entry per bucket.
+        included: Slots whose complete contribution is included.
         digest: Digest of the global model after the round.
         previous_digest: Digest of the global model before the round.
         bitmaps: Bitmap of the contributing slots, one per bucket.
-        roster: The ID of the worker process that held each slot.
+        roster: The incarnation that held each slot.
     """
 
     position: Position

@@ -10,16 +10,11 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
 def describe_missing_final_update(name: str, reason: str) -> str:
-    """Return the warning that the final model lacks the last training steps of the worker `name`."""
     return f"the final model lacks the last progress of worker {name}: {reason}"
 
 
 class MissingFinalUpdateTracker:
-    """Finds the workers that have trained but missed the final rounds, which collect all training not yet averaged.
-
-    Args:
-        aggregator: The aggregator of the synchronous rounds.
-    """
+    """Finds the workers that have trained but missed the final rounds, which collect all training not yet averaged."""
 
     def __init__(self, aggregator: SyncAggregator) -> None:
         self._aggregator = aggregator
@@ -28,11 +23,11 @@ class MissingFinalUpdateTracker:
         self._disconnected: dict[bytes, str] = {}
 
     def on_straggler_complete(self, member: Member) -> None:
-        """Record that the server has applied the last asynchronous update of a slow worker in full."""
+        """Record that the server has applied the last asynchronous update of a straggler in full."""
         self._complete_stragglers.add(member.worker_id)
 
     def on_final_round(self, final_round: RoundAccumulator) -> None:
-        """Record who contributed to a committed final round (a round that collects all remaining local training)."""
+        """Record the contributors of a committed final round."""
         included = {worker_id_of(final_round.slots[slot]) for slot in final_round.fully_contributed_slots()}
         self._contributors = included if self._contributors is None else self._contributors & included
         self._disconnected |= self._aggregator.disconnected.names_by_worker()

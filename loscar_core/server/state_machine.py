@@ -60,7 +60,6 @@ class ServerStateMachine(ServerState):
 
     Args:
         config: The run's configuration. The configuration of a recovered run replaces it.
-        limits: This server's timeouts and limits.
         run_id: The run's ID, 16 bytes.
         now: Monotonic server time in seconds.
         checkpoint: A saved state to resume from, unless the workers hold a later one. Its configuration replaces
@@ -122,7 +121,6 @@ class ServerStateMachine(ServerState):
 
     @property
     def current_round(self) -> RoundAccumulator | None:
-        """The open round, or None."""
         return None if self.handler.aggregator is None else self.handler.aggregator.open_round
 
     def iter_saved_state(
@@ -168,9 +166,6 @@ class ServerStateMachine(ServerState):
         """Handle a message from the stream `peer`. An invalid message closes that stream.
 
         Args:
-            peer: The transport's ID of the stream.
-            message: The decoded message.
-            now: Server time in seconds.
             caller: The stream's origin and permissions. It is used only with a hello.
         """
         self.now = now

@@ -267,16 +267,11 @@ def build_status(
     """Return the status of the run on `machine`, combined with values that only the transport layer knows.
 
     Args:
-        machine: The server's state machine.
-        now: Current time of the server's clock in seconds.
-        bytes_in: Message bytes received from workers.
-        bytes_out: Message bytes sent to workers.
         first_round: First round that this server process committed; 0 if there is none yet.
         phase: Phase to report in place of the machine's.
         rejection_counts: Number of rejections by error class, to report in place of the machine's.
-        rejections: Recent rejections by peer.
-        all_reduces: All-reduces that are waiting for tensors.
     """
+    aggregator = machine.handler.aggregator
     replica = machine.replica
     open_round = machine.current_round
     rounds = replica.position.round if replica else 0
@@ -292,11 +287,7 @@ def build_status(
             progress = max(progress or 0.0, machine.micro_batches.progress)
     received_buckets = _count_received_buckets(open_round)
     members = machine.members.workers()
-    work_fractions = (
-        machine.handler.aggregator.weighting.work_fractions([member.name for member in members])
-        if machine.handler.aggregator
-        else {}
-    )
+    work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
     return RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
@@ -311,12 +302,12 @@ def build_status(
         term=machine.terms.current,
         epochs=next((dataset.epochs for dataset in machine.data_dispatcher.datasets.values()), 0.0),
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
-        memory_policy=machine.handler.aggregator.memory_policy.name if machine.handler.aggregator else "",
+        memory_policy=aggregator.memory_policy.name if aggregator else "",
         coordinates=open_round.plan.count if open_round else 0,
         density=open_round.plan.count / replica.vector.size if open_round and replica else 0.0,
         wire_dtype=open_round.plan.wire_dtype.value if open_round else "",
-        sync_interval_s=machine.handler.aggregator.tuner.pause_s if machine.handler.aggregator else 0.0,
-        round_open_s=now - machine.handler.aggregator.opened_s if open_round and machine.handler.aggregator else 0.0,
+        sync_interval_s=aggregator.tuner.pause_s if aggregator else 0.0,
+        round_open_s=now - aggregator.opened_s if open_round and aggregator else 0.0,
         bytes_in=bytes_in,
         bytes_out=bytes_out,
         first_round=first_round,
@@ -354,9 +345,8 @@ _REPORT_FIELDS = [spec.name for spec in fields(WorkerReport) if spec.name != "ba
 def _member_status(
     member: Member, machine: ServerStateMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
-    is_quarantined = (
-        machine.handler.aggregator is not None and member.name in machine.handler.aggregator.weighting.guard.quarantined
-    )
+    aggregator = machine.handler.aggregator
+    is_quarantined = aggregator is not None and member.name in aggregator.weighting.guard.quarantined
     report = member.stats.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)
@@ -387,7 +377,7 @@ def _member_status(
 
 
 def _count_received_buckets(open_round: RoundAccumulator | None) -> Counter[int]:
-    """Count, by worker index, the buckets (ranges of an update) that have arrived. Only the first few are inspected."""
+    """Count, by slot, the buckets that have arrived. Only the first few are inspected."""
     received_buckets: Counter[int] = Counter()
     if open_round is not None:
         for bucket in range(min(MAX_BUCKETS_FOR_UPLOAD_STATE, len(open_round.buckets))):

@@ -28,10 +28,8 @@ class TrafficEstimator:
         """Record a committed round, and return a line for the log if the estimate is new or has changed.
 
         Args:
-            plan: Plan of the round.
             num_bytes: Size of the round's aggregate. A contribution has about the same size.
             duration_s: Seconds from the opening of the round to its commit.
-            num_workers: Number of connected workers.
         """
         if not plan.kind.is_regular:
             return None

@@ -241,5 +241,4 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
 
 def slow_reader_error(seconds: float) -> RejectedError:
-    """Return the error that closes a stream whose peer has read nothing for `seconds`."""
     return RejectedError(f"the client has read nothing for {seconds:g} s")

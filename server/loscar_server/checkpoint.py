@@ -56,11 +56,7 @@ ROLLED_BACK_DIR = "abandoned"
 
 
 class CheckpointStore:
-    """The checkpoint directory of one run, locked against use by other servers.
-
-    Args:
-        directory: Path of the directory, which is created if necessary.
-        max_checkpoints: Maximum number of checkpoints to keep.
+    """The checkpoint directory of one run, locked against use by other servers. It is created if necessary.
 
     Raises:
         ConfigError: The directory is not writable, or another server is using it.

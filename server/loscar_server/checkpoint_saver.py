@@ -25,8 +25,6 @@ class CheckpointSaver:
 
     Args:
         store: Directory to write to. `close` releases it.
-        machine: State machine whose state is saved.
-        interval_s: Time between periodic checkpoints.
 
     Attributes:
         saved_position: Term and round of the last checkpoint that this saver wrote, or None.

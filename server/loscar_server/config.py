@@ -41,12 +41,9 @@ class ServerOptions:
     """Configuration of one server process. Fields defined with `option` are command-line options.
 
     Attributes:
-        config: Configuration of the run.
         explicit_options: Names of the run options that the user set. A resumed run keeps its own configuration, and the
             server warns if these options differ from it.
         limits: Timeouts and size limits of the state machine.
-        security: TLS and token settings.
-        stream_limits: Limits on streams and joins.
     """
 
     listen: str = option(DEFAULT_SERVER, "address to listen on; port 0 picks a free port", "HOST:PORT")

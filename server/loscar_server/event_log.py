@@ -46,12 +46,7 @@ MAX_EVENT_LOG_BYTES = 64 << 20
 
 
 class EventLog:
-    """Appends events to a file as JSON lines.
-
-    Args:
-        path: Path of the file, which is created if necessary.
-        clock: Returns the Unix time in seconds.
-        max_bytes: Size at which the file is rotated.
+    """Appends events to a file as JSON lines, and rotates the file when it reaches `max_bytes`.
 
     Raises:
         ConfigError: The file cannot be opened for writing.
@@ -90,7 +85,7 @@ class EventLog:
                 rotate_if_large(self._path, self._max_bytes)
 
     def record(self, effect: fx.ServerEffect, term: int) -> None:
-        """Append a line for an action or notification of the state machine, if it is of a kind that is logged."""
+        """Append a line for an effect, if it is of a kind that is logged."""
         line = effect_to_event(effect)
         if line is not None:
             self.write(term=term, **line)
@@ -155,7 +150,7 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
 
 
 def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
-    """Return a round's settings as event log fields. Together with the run's seed, they determine its coordinates."""
+    """Return a plan as event log fields. With the run's seed, they determine its coordinates."""
     return {
         "round": plan.round,
         "kind": plan.kind.name.lower(),
@@ -166,14 +161,14 @@ def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
 
 
 def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
-    """Return the round's settings from a `round` or `async-update` line of the event log."""
+    """Return the plan from a `round` or `async-update` line of the event log."""
     kind = RoundKind[line["kind"].upper()]
     selection = SelectionKind(line["selection"])
     return RoundPlan(line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]))
 
 
 def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
-    """Return the workers' weights for each averaged range of values in a `round` or `async-update` log line."""
+    """Return the workers' weights for each bucket in a `round` or `async-update` log line."""
     return msgspec.convert(line["weights"], tuple[BucketWeights, ...])
 
 

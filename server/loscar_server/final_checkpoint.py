@@ -11,7 +11,7 @@ from loscar_core.server import effects as fx
 
 
 class FinalCheckpointGate:
-    """Defers the state machine's effects (such as messages to workers) while the final checkpoint is being written.
+    """Defers the state machine's effects while the final checkpoint is being written.
 
     Workers exit as soon as they learn that the run has finished. If the server crashed after that but before saving,
     no process would be left to recover the final model from.
@@ -34,7 +34,7 @@ class FinalCheckpointGate:
         return self._deferred is not None
 
     def filter(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
-        """Return the state machine's actions to carry out now, and defer the others until the final model is saved.
+        """Return the effects to carry out now, and defer the others until the final model is saved.
 
         The first `RunFinished` among them starts the save.
         """
@@ -48,9 +48,7 @@ class FinalCheckpointGate:
         return [effect for effect in effects if _is_urgent(effect)]
 
     async def wait(self) -> None:
-        """Wait until the final checkpoint, if it is being saved, is written and the messages held back for it are
-        queued.
-        """
+        """Wait until a final checkpoint in progress is written, and the deferred effects are applied."""
         if self._task is not None:
             await self._task
 
@@ -62,9 +60,7 @@ class FinalCheckpointGate:
 
 
 def _is_urgent(effect: fx.ServerEffect) -> bool:
-    """Return whether an action must not wait for the final checkpoint, because it keeps a stream alive or rejects
-    one.
-    """
+    """Return whether an effect keeps a stream alive or rejects it, and so must not wait for the checkpoint."""
     match effect:
         case fx.SendToPeers(message=HeartbeatReply()) | fx.StreamRejected() | fx.CloseStream(error=LoscarError()):
             return True

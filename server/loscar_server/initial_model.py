@@ -25,9 +25,6 @@ _NUMPY_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": 
 class InitialModelFile:
     """An initial model in a server checkpoint, or in a safetensors file keyed by `state_dict` names.
 
-    Args:
-        path: Path of the file, for example one written by `loscar fetch` or `safetensors.torch.save_model`.
-
     Raises:
         ConfigError: The file cannot be read, or contains NaN or infinity.
     """

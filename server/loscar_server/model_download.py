@@ -47,12 +47,6 @@ class ModelDownloads:
     """Handler of `FetchModel` calls. Concurrent downloads of the same round use one copy of the model.
 
     The copy of a download with an ID is kept until the client confirms the end, or is away for `stall_timeout_s`.
-
-    Args:
-        machine: State machine that holds the global model.
-        admission: Limits the number of downloads and rejects clients that stop reading.
-        on_effect: Called with a notice for each download.
-        allocate_copy: Allocates the arrays that the model is copied into.
     """
 
     def __init__(
@@ -67,9 +61,8 @@ class ModelDownloads:
         self._on_effect = on_effect
         self._allocate_copy = allocate_copy
         self._downloads: dict[bytes, _Download] = {}
-        self._copy_task: asyncio.Task[GlobalModelReplica | None] | None = (
-            None  # Kept only while a download is in progress.
-        )
+        # Kept only while a download is in progress, because its result is as large as the model.
+        self._copy_task: asyncio.Task[GlobalModelReplica | None] | None = None
 
     @property
     def is_busy(self) -> bool:

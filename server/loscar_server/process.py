@@ -105,7 +105,6 @@ class ServerProcess:
     """A parameter server that runs on the caller's event loop: call `start`, `wait_finished` and `close`.
 
     Args:
-        options: Configuration of the server and its run.
         on_effect: Called with every event that the state machine emits, other than `SendToPeers` and `CloseStream`.
 
     Attributes:
@@ -289,9 +288,7 @@ async def serve(
     repeated SIGINT or SIGTERM exits immediately.
 
     Args:
-        options: Configuration of the server and its run.
         on_ready: Called once the server is listening.
-        metrics: Prometheus collector to attach to the server, if any.
 
     Returns:
         True if the run was paused, False if it finished.

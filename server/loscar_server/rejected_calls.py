@@ -21,7 +21,6 @@ class Rejection:
         address: Host of the client; empty in an entry that sums up evicted entries.
         name: Name of the worker, if it sent one.
         kind: Name of the error class.
-        count: Number of rejections.
         detail: Message of the latest error.
         last_rejected_s: Time of the latest rejection on the server's clock.
     """

@@ -73,9 +73,7 @@ class ParameterService:
         machine: State machine of the run, whose times are based on `time.monotonic()`.
         token: Bearer token that calls must present, a verifier of individual tokens, or None to admit all calls.
         on_effect: Called in order with every event of the state machine other than `SendToPeers` and `CloseStream`.
-        stream_limits: Limits on streams and joins.
         save_final_state: Writes the final checkpoint. Workers learn that the run has finished only after it returns.
-        allocate_copy: Allocates the arrays that the run's state is copied into.
 
     Attributes:
         first_round: First round that this process committed; 0 until then.
@@ -291,7 +289,7 @@ class ParameterService:
                 self._reject(peer, slow_reader_error(self.admission.limits.stall_timeout_s))
 
     def _drop_revoked(self) -> None:
-        """Close the streams whose credentials (a join URL) have been revoked since they were opened."""
+        """Close the streams whose join URL has been revoked since they were opened."""
         for peer, stream in list(self.streams.by_peer.items()):
             if stream.caller.join_url_name in self.admission.revoked_names and not stream.outbox.closing:
                 self._reject(peer, revoked_error(stream.caller.join_url_name))

@@ -19,8 +19,6 @@ class WorkerStream:
     """The `Train` stream of a worker that has joined or is joining.
 
     Attributes:
-        caller: Address and permissions of the worker.
-        outbox: Messages that are waiting to be sent.
         name: Name from the worker's `Hello`; empty until then.
         closing: Set when the server closes the stream.
     """

@@ -115,7 +115,7 @@ def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_l
     *_, saved = server.machine.iter_saved_state()
     assert ServerStateMachine(
         server.machine.config, server.machine.limits, RUN_ID, 0.0, saved
-    ).lost_progress.keys() == {"w2"}
+    ).ending.lost_progress.keys() == {"w2"}
 
 
 @pytest.mark.parametrize(("absent_s", "reason"), [(0, "it was disconnected"), (100, "it returned after the end")])

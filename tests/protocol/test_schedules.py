@@ -73,7 +73,7 @@ def test_partly_included_contribution_subtracts_only_the_included_buckets() -> N
     num_buckets = 3
     run = make_cluster(2, sizes=SMALL, density=0.2, selection=SelectionKind.RANDOM, local_steps=3)
     run.limits = ServerLimits(min_workers=2, worker_timeout_s=1e6, round_timeout_s=50.0, sizes=SMALL)
-    run.machine.limits = run.limits
+    run.machine.limits = run.machine.handler.limits = run.limits
     run.drain()
     first, second = run.workers
     for w in run.workers:

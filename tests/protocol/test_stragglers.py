@@ -481,7 +481,9 @@ def test_final_round_waits_for_a_straggler_that_missed_a_round() -> None:
 def test_final_round_waits_for_a_straggler_at_most_the_round_timeout() -> None:
     run = SlowLink()
     run.run_until_straggler()
-    run.machine.limits = run.machine.handler.aggregator.limits = replace(run.limits, round_timeout_s=30.0)  # type: ignore[union-attr]
+    run.machine.limits = run.machine.handler.limits = run.machine.handler.aggregator.limits = replace(
+        run.limits, round_timeout_s=30.0
+    )  # type: ignore[union-attr]
     run.run_for(5)
     run.slow_s = 25.0  # Its last progress now takes minutes.
     run.stop()

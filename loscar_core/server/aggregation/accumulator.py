@@ -1,5 +1,7 @@
 """Collects the contributions to one open round on the server, and aggregates them bucket by bucket.
 
+A bucket is a range of the round's values (buckets.py), and a slot is a worker's index in the run.
+
 A bucket's weights depend on all of its contributions, so these are stored until it is closed (aggregated). They are
 then added in slot order, which makes the result independent of the order of arrival. The global model and the residual
 change only when the round is committed. The server then adds the encoded aggregate to its model, as the workers do.
@@ -53,7 +55,7 @@ ALL_ZERO_BUCKET_CRC = -1
 
 @dataclass(slots=True)
 class _PartialUpload:
-    """One worker's update for a bucket (a range of the round's values), while its chunks are arriving.
+    """One contribution to a bucket, while its chunks are arriving.
 
     Attributes:
         filled: Number of values that have arrived.
@@ -72,12 +74,9 @@ class _PartialUpload:
 
 @dataclass(slots=True)
 class BucketSum:
-    """The workers' updates for one bucket, which is a range of the round's values that is averaged as a unit.
-
-    The bucket is open until it has been averaged. All dicts are keyed by slot (the worker's index in the run).
+    """The contributions to one bucket, by slot. The bucket is open until they have been aggregated.
 
     Attributes:
-        bucket: The bucket.
         wire_dtype: Wire dtype of its values; always float32 for a bucket of buffers.
         keeps_encoded: Whether waiting contributions are stored in their wire dtype.
         incoming: Contributions whose chunks are still arriving.
@@ -149,7 +148,6 @@ class BucketSum:
         upload.values[upload.filled : upload.filled + count] = values
 
     def store(self, slot: int, crc: int, values: Floats) -> None:
-        """Keep the complete update of the worker with index `slot` until this range of values has been averaged."""
         self.received[slot] = crc
         self.decoded[slot] = values
         if crc != ALL_ZERO_BUCKET_CRC and not self.bucket.is_buffer:
@@ -175,19 +173,19 @@ class BucketSum:
                 raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
 
     def update_rms_by_worker_slot(self) -> dict[int, float]:
-        """Return the root mean square of each complete update by worker index; 0 if it has no parameter values."""
+        """Return the root mean square of each complete contribution; 0 if it has no parameter values."""
         squares = {slot: np.square(norms, dtype=np.float64).sum() for slot, norms in self.norms.items()}
         return {slot: math.sqrt(squares.get(slot, 0.0) / self.bucket.size) for slot in sorted(self.received)}
 
     def aggregate(self, out: Floats) -> None:
-        """Combine the complete updates in the order of the workers' indices, and write the result into `out`."""
+        """Combine the complete contributions in slot order, and write the result into `out`."""
         assert self.weights is not None
         slots = sorted(self.received)
         updates = [self.encoded[slot] if slot in self.encoded else self.decoded[slot] for slot in slots]
         aggregate(self.weights, updates, self.bucket.size, [self.norms.get(slot) for slot in slots], out)
 
     def close(self, aggregate_chunks: list[AggregateChunk]) -> None:
-        """Store the encoded average of the workers' updates, and free the individual updates."""
+        """Store the encoded aggregate, and free the contributions."""
         self.aggregate_chunks = aggregate_chunks
         self.incoming.clear()
         self.decoded.clear()
@@ -208,11 +206,8 @@ class _BufferUpdate:
     changed_size: int = 0
 
     def set_bucket(self, bucket: Bucket, new_values: Floats, current_buffers: Floats) -> None:
-        """Write `new_values` into the range `bucket` of the model's buffers. The first call copies
-        `current_buffers`.
-        """
         if self.values is None:
-            self.values = current_buffers.copy()
+            self.values = current_buffers.copy()  # The global model must not change before the commit.
         self.values[bucket.start : bucket.stop] = new_values
         self.changed_size = max(self.changed_size, bucket.stop)
 
@@ -220,15 +215,11 @@ class _BufferUpdate:
 class RoundAccumulator:
     """Accumulates the contributions to one round in which all workers select the same coordinates.
 
-    The round's values are split into buckets. A bucket is closed once the workers' updates for it have been averaged.
-
     Args:
-        plan: The round's number, coordinate selection and wire dtype.
-        seed: Seed of the run.
         replica: The server's copy of the global model. Only `commit` changes it and the residual.
         residual: The server's error-feedback residual, float32 of shape (num_parameters,), or None if it has none.
-        slots: Process ID of each worker that the round is opened for, by slot (the worker's index in the run).
-        limits: The server's limits, which include the bucket sizes.
+            It may be set later, until the first bucket closes.
+        slots: Incarnation of each worker that the round is opened for, by slot.
         weight_fn: Called when a bucket is closed, to get the weights of its contributions.
         reusable_array: `residual_storage` of an earlier round. Reusing it avoids page faults.
 
@@ -274,7 +265,6 @@ class RoundAccumulator:
 
     @property
     def parameter_buckets(self) -> list[Bucket]:
-        """The buckets (ranges that are averaged as a unit) of the selected parameters, without the model's buffers."""
         return [bucket for bucket in self.buckets if not bucket.is_buffer]
 
     @property
@@ -284,12 +274,11 @@ class RoundAccumulator:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all of the round's values have been averaged."""
+        """Whether all buckets are closed."""
         return self._num_open == 0
 
     @property
     def has_aggregated_buckets(self) -> bool:
-        """Whether any of the round's values have been averaged yet."""
         return self._num_open < len(self._sums)
 
     @property
@@ -299,48 +288,41 @@ class RoundAccumulator:
 
     @property
     def num_incomplete(self) -> int:
-        """Number of workers whose update is missing in the bucket (range of values) that has the fewest updates."""
+        """Number of participants that are missing in the bucket with the fewest contributions."""
         return len(self.slots) - min(len(state.received) for state in self._sums)
 
     def has_received_all_buckets(self, slot: int) -> bool:
-        """Return whether the worker with index `slot` has sent its complete update for this round."""
         return all(slot in state.received for state in self._sums)
 
     def has_values_from(self, slot: int) -> bool:
-        """Return whether the worker with index `slot` has sent its whole update for any bucket."""
+        """Return whether `slot` has completed any bucket."""
         return any(slot in state.received for state in self._sums)
 
     def has_sent_values(self, slot: int) -> bool:
-        """Return whether a worker's complete update has values in more than half of the round's parameter ranges.
-
-        A worker sends a range (bucket) without values if it has no changes there. `slot` is the worker's index.
-        """
+        """Return whether the complete contribution of `slot` has changes in more than half of the parameter buckets."""
         crcs = [state.received[slot] for state in self._sums if not state.bucket.is_buffer]
         return 2 * crcs.count(ALL_ZERO_BUCKET_CRC) < len(crcs)
 
     def fully_contributed_slots(self) -> set[int]:
-        """Return the slots (indices in the run) of the workers that have sent their complete update for this round."""
         return set.intersection(*(set(state.received) for state in self._sums))
 
     def unaggregated_buckets(self) -> list[int]:
-        """Return the indices of the buckets (ranges of the round's values) that have not been averaged yet."""
         return [index for index, state in enumerate(self._sums) if state.aggregate_chunks is None]
 
     def has_received_bucket(self, slot: int, bucket: int) -> bool:
-        """Return whether the worker with index `slot` has sent its whole update for one range of the round's values."""
         return slot in self._sums[bucket].received
 
     def contributors(self, bucket: int) -> set[int]:
-        """Return the indices of the workers that have sent their whole update for one range of the round's values."""
+        """Return the slots that have completed `bucket`."""
         return set(self._sums[bucket].received)
 
     def contributor_bitmaps(self) -> list[bytes]:
-        """Return, for each bucket (range of the round's values), a bitmap of the workers whose updates it includes."""
+        """Return one bitmap per bucket; bit i is set if slot i contributed."""
         num_slots = max(self.slots, default=0) + 1
         return [encode_bitmap(state.received, num_slots) for state in self._sums]
 
     def weights(self) -> list[BucketWeights]:
-        """Return the weights of the workers' updates in each bucket (range of values) that has been averaged."""
+        """Return the weights of each closed bucket."""
         return [state.weights for state in self._sums if state.weights is not None]
 
     @property
@@ -353,9 +335,6 @@ class RoundAccumulator:
         return [chunk for state in self._sums for chunk in state.aggregate_chunks or ()]
 
     def drop_partial_contribution(self, slot: int) -> None:
-        """Discard the incomplete uploads of the worker with index `slot` after its stream broke. It will resend
-        them.
-        """
         for state in self._sums:
             state.incoming.pop(slot, None)
 
@@ -377,7 +356,7 @@ class RoundAccumulator:
         return state.incoming[slot].filled if slot in state.incoming else 0
 
     def add(self, slot: int, message: Contribution) -> bool:
-        """Add one chunk of the update of the worker with index `slot` to its bucket (a range of the round's values).
+        """Add one chunk of the contribution of `slot` to its bucket.
 
         Resent chunks are only checked, and chunks for an already averaged bucket are ignored. An error changes nothing.
 
@@ -424,10 +403,9 @@ class RoundAccumulator:
         return state.add_chunk(slot, message)
 
     def aggregate_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
-        """Average the workers' complete updates for a bucket (a range of values), and return the encoded result.
+        """Close a bucket, and return its encoded aggregate.
 
         Args:
-            index: Index of the bucket.
             message_bytes: Approximate size of each returned chunk. The chunks are encoded once for all members.
         """
         state = self._sums[index]
@@ -442,11 +420,7 @@ class RoundAccumulator:
     def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
         """Apply the round atomically to the server's copy of the global model and to its residual.
 
-        All values must have been averaged.
-
-        Args:
-            term: Term of this server.
-            roster: The process ID of the worker at each worker index, or None for an unused index.
+        All buckets must be closed.
         """
         replica = self._replica
         values = self._apply_aggregate()
@@ -477,7 +451,7 @@ class RoundAccumulator:
         state.aggregate(out)
 
     def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        """Average one range of parameters, and return the result as messages, quantized with error feedback.
+        """Close a bucket of parameters, and return the result as messages, quantized with error feedback.
 
         The update is computed in `residual_storage`, where encoding leaves its quantization error until the commit.
         """
@@ -502,9 +476,9 @@ class RoundAccumulator:
         return AggregateChunk(self.plan.round, bucket.index, offset, payload, included if offset == 0 else b"")
 
     def _close_buffers(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        """Average one range of the model's buffers, and return the messages with its new values.
+        """Close a bucket of buffers, and return the messages with its new values.
 
-        A range that no worker has changed becomes a single message without values.
+        A bucket that no worker has changed becomes a single message without values.
         """
         bucket = state.bucket
         new_values = self._average_buffers(state, self._replica.buffers[bucket.start : bucket.stop])
@@ -517,7 +491,7 @@ class RoundAccumulator:
         ]
 
     def _average_buffers(self, state: BucketSum, current: Floats, /) -> Floats | None:
-        """Return the average of one range of the model's buffers, or None if no worker has changed `current`."""
+        """Return the average of a bucket of buffers, or None if no worker has changed `current`."""
         assert state.weights is not None
         weights = dict(zip(sorted(state.received), state.weights.buffer_weights, strict=True))
         changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]

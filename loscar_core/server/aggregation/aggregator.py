@@ -16,12 +16,10 @@ from loscar_core.server.config import ServerLimits
 class Aggregator:
     """Base class of the objects that run a sequence of averaging rounds on a copy of the global model.
 
-    `SyncAggregator` runs the rounds that the workers share, and `StragglerAggregator` those of one slow worker.
+    `SyncAggregator` runs the rounds that the workers share, and `StragglerAggregator` those of one straggler.
 
     Args:
         replica: The global model to start from. It is not copied.
-        config: Configuration of the run.
-        limits: Limits of this server.
 
     Attributes:
         tuner: Chooses the density, the wire dtype and the pause of regular rounds.
@@ -29,8 +27,7 @@ class Aggregator:
         opened_s: Time on the server's clock when that round opened.
         pause_end_s: Time on the server's clock from which workers contribute to that round.
         ended: Whether the last round is over.
-        async_applied: Records of the slow workers' asynchronous updates that the next `Commit` must announce, by
-            the ID of the worker's process.
+        async_applied: The stragglers' updates that the next `Commit` must announce, by incarnation.
     """
 
     def __init__(self, replica: GlobalModelReplica, config: RunConfig, limits: ServerLimits) -> None:
@@ -45,7 +42,6 @@ class Aggregator:
 
     @property
     def memory_policy(self) -> MemoryPolicy:
-        """The memory-saving settings that apply to a model of this size."""
         return MemoryPolicy.for_model(self.replica.vector.size, self.limits.sizes)
 
     def reset_tuner(self) -> None:
@@ -56,10 +52,10 @@ class Aggregator:
     def set_open_round(self, current: RoundAccumulator, now: float) -> None:
         """Make `current` the open round. Workers send their updates after a pause that starts at `now`."""
         self.open_round = current
-        self.opened_s, self.pause_end_s = now, now + self.tuner.pause_s
+        self.opened_s = now
+        self.pause_end_s = now + self.tuner.pause_s
 
     def end(self) -> None:
-        """Record that no further round follows."""
         self.open_round = None
         self.ended = True
 
@@ -72,8 +68,7 @@ class Aggregator:
         """Return the message that announces the round just committed, and the straggler updates since the last one.
 
         Args:
-            plan: Settings of the next round, which the message also announces.
-            elapsed_s: Run time in seconds.
+            plan: Plan of the next round, which the message also announces.
         """
         replica = self.replica
         elapsed_ms = round(1000 * elapsed_s)

@@ -32,7 +32,7 @@ Four rounds per sweep, the minimum, trained best with f = 50 ms and T = 200 ms. 
 """
 
 MAX_SWEEP_LENGTH = 1024
-"""Maximum number of rounds in a sweep (one pass over all parameters). The minimum depends on the model's size."""
+"""Maximum number of rounds in a sweep. The minimum depends on the model's size."""
 
 MAX_SWEEP_STEPS = 20.0
 """Longest sweep, in steps of the fastest worker, that the tuner accepts in order to reduce the sync overhead."""
@@ -187,7 +187,6 @@ class _RoundTimer:
         self._rounds_since_decision += 1
 
     def is_due(self, now: float) -> bool:
-        """Return whether enough time and enough rounds have passed since the auto-tuner's last decision."""
         if self._last_decision_s is None:
             return False
         waited_s, rounds = now - self._last_decision_s, self._rounds_since_decision
@@ -196,7 +195,6 @@ class _RoundTimer:
         return waited_s >= SLOW_TUNING_INTERVAL_S and rounds >= SLOW_TUNING_INTERVAL_ROUNDS
 
     def on_decision(self, now: float) -> None:
-        """Record that the auto-tuner has just chosen its settings, and start the wait for its next decision."""
         self._last_decision_s = now
         self._rounds_since_decision = 0
 
@@ -224,10 +222,7 @@ class AutoTuner:
     """Chooses the density, the wire dtype and the pause of regular rounds, unless the configuration fixes them.
 
     Args:
-        config: Configuration of the run.
-        num_parameters: Number of parameters of the model.
-        sizes: The server's size thresholds, which determine whether the model is large enough to need small rounds.
-        last_plan: Settings of the last regular round of a resumed run, from which tuning starts.
+        last_plan: Plan of the last regular round of a resumed run, from which tuning starts.
 
     Attributes:
         count: Number of coordinates in a round.
@@ -271,9 +266,7 @@ class AutoTuner:
         """Record the duration of a committed round, if it used the current settings.
 
         Args:
-            plan: Plan of the round.
             duration_s: Seconds from the opening of the round to its commit, including the pause.
-            now: Time on the server's clock.
         """
         self._timer.start(now)
         if plan.kind.is_regular and (plan.count, plan.wire_dtype) == (self.count, self.wire_dtype):
@@ -287,11 +280,7 @@ class AutoTuner:
         return self._timer.is_due(now)
 
     def autotune(self, speeds: Collection[WorkerSpeedEstimator], now: float) -> str | None:
-        """Adapt the settings to the measured round times.
-
-        Args:
-            speeds: Speed estimates of the active members.
-            now: Time on the server's clock.
+        """Adapt the settings to the measured round times and to the `speeds` of the active members.
 
         Returns:
             A log line after the first decision and whenever the round size changes; otherwise None.
@@ -358,9 +347,7 @@ class AutoTuner:
             self.pause_s = pause_s
 
     def _choose_dtype(self, per_byte_s: float, step_s: float) -> WireDtype:
-        """Return the wire dtype to use: the widest one that is fast enough if sending the model takes too many
-        optimizer steps, the next wider one if that is fast enough too, and otherwise the current one.
-        """
+        """Return the widest dtype that is fast enough, but widen the current dtype by at most one step."""
         dtypes = [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
         current, margin = dtypes.index(self.wire_dtype), math.sqrt(HYSTERESIS_FACTOR)
 
@@ -405,5 +392,5 @@ def _is_within(ratio: float, factor: float) -> bool:
 
 
 def _nearest_power_of_two(length: float) -> int:
-    """Round the number of rounds per pass over the model to a power of two, so that different passes stay aligned."""
+    """Round a sweep length to a power of two, so that different sweeps stay aligned."""
     return 1 << max(0, round(math.log2(max(1.0, length))))

@@ -53,9 +53,9 @@ MAX_QUARANTINE_STEPS, MAX_QUARANTINE_SWEEPS = 300, 4.0
 
 @dataclass(slots=True)
 class WorkerQuarantine:
-    """State of a worker whose updates are discarded because it has sent an outlier (a far too large update).
+    """State of a worker whose updates are discarded because it has sent an outlier.
 
-    `steps` counts its optimizer steps and `sweeps` the passes over all parameters since the first outlier.
+    `steps` counts its optimizer steps and `sweeps` the sweeps since the first outlier.
     """
 
     steps: int = 0
@@ -65,13 +65,13 @@ class WorkerQuarantine:
 
     @property
     def has_recovered(self) -> bool:
-        """Whether all parameters were reset, and several steps were taken, since the worker's last oversized update."""
+        """Whether a sweep and several steps have passed since the worker's last outlier."""
         enough_steps = self.steps - self.last_outlier_steps >= MIN_QUARANTINE_STEPS
         return enough_steps and self.sweeps - self.last_outlier_sweeps >= 1
 
     @property
     def has_diverged(self) -> bool:
-        """Whether the worker has kept sending oversized updates for so long that it must be disconnected."""
+        """Whether the worker has kept sending outliers for so long that it must be disconnected."""
         return self.last_outlier_steps >= MAX_QUARANTINE_STEPS and self.last_outlier_sweeps >= MAX_QUARANTINE_SWEEPS
 
 
@@ -124,11 +124,10 @@ class _SizeHistory:
 
 
 class DivergenceGuard:
-    """Detects workers that send outliers (far too large updates), and quarantines them: their updates get no weight.
+    """Detects workers that send outliers, and quarantines them.
 
     Args:
         factor: How many times larger than usual an outlier is. Infinity disables the guard.
-        work: Provides the workers' step counts.
         merge_precision: Relative error with which workers merge an average.
 
     Attributes:
@@ -157,14 +156,11 @@ class DivergenceGuard:
         fraction: float,
         coverage: float,
     ) -> None:
-        """Compare the sizes of the workers' updates for one bucket (a range of values) with their usual sizes.
-
-        A worker with a far too large update is quarantined: its updates get no weight until they are normal again.
+        """Compare the sizes of the workers' updates for one bucket with their usual sizes, and quarantine outliers.
 
         Args:
             rms_by_worker: Root mean square of each update that is not zero, by worker name.
             workers: Names of all workers that take part in the run.
-            num_values: Number of values in the bucket.
             fraction: Fraction of the model that the bucket covers.
             coverage: Fraction of the model's tensors of which the bucket contains values.
         """
@@ -231,7 +227,7 @@ class DivergenceGuard:
         return own.loss <= other.loss + LOSS_TOLERANCE * abs(other.loss)
 
     def _update_quarantine(self, name: str, new_steps: int, fraction: float, outlier_ratio: float | None) -> None:
-        """Start, extend or end the period in which a worker's updates are discarded as too large.
+        """Start, extend or end a worker's quarantine.
 
         `outlier_ratio` is the latest update's size relative to the usual size, or None if its size is normal.
         """

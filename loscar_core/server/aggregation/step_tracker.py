@@ -28,10 +28,9 @@ _CLOCK, _STEPS = itemgetter(0), itemgetter(1)
 
 @dataclass(slots=True)
 class WorkerStepHistory:
-    """Recent step counts of one worker process. The clock counts sweeps (passes of the rounds over all parameters).
+    """Recent step counts of one worker process. The clock counts sweeps.
 
     Attributes:
-        incarnation: Identity of the process.
         history: (clock, total steps) at its contributions, oldest first.
         update_steps: Steps in its last contribution.
         max_steps: Highest step count in any of its contributions and heartbeats.
@@ -57,14 +56,13 @@ class WorkerStepHistory:
         return self.history[-1][1]
 
     def observe(self, total_steps: int, clock: float) -> None:
-        """Record that the worker has reported this step count."""
         self.seen_at = clock
         if total_steps > self.max_steps:
             self.max_steps = total_steps
             self.stepped_at = clock
 
     def sweeps_for(self, steps: int) -> float:
-        """Return how many sweeps (passes over all parameters) the last `steps` steps took, or infinity if unknown."""
+        """Return how many sweeps the last `steps` steps took, or infinity if unknown."""
         start = self.total_steps - steps
         index = bisect_right(self.history, start, key=_STEPS)
         if index == 0:
@@ -73,7 +71,7 @@ class WorkerStepHistory:
         return self.history[-1][0] - before - (after - before) * (start - steps_before) / (steps_after - steps_before)
 
     def steps_in_window(self, window: float) -> float:
-        """Return the worker's optimizer steps in the `window` passes over all parameters before its last update."""
+        """Return the worker's optimizer steps in the `window` sweeps before its last update."""
         start = self.history[-1][0] - window
         index = bisect_right(self.history, start, key=_CLOCK)
         if index == 0:

@@ -27,7 +27,7 @@ from loscar_core.server.aggregation.update_rule import aggregate
 
 @dataclass(slots=True)
 class _SparseUpload:
-    """One worker's sparse update for a range of coordinates while its chunks arrive. `sparse` is None for a resend."""
+    """One worker's sparse contribution to a bucket while its chunks arrive. `sparse` is None for a resend."""
 
     sparse: SparseBucket | None
     filled: int = 0
@@ -41,7 +41,7 @@ class _SparseUpload:
 
 @dataclass(slots=True)
 class _ClosedBucket:
-    """The result of averaging one range of a top-k round: changed coordinates, new values and quantization errors."""
+    """The aggregate of one bucket of a top-k round: changed coordinates, new values and quantization errors."""
 
     indices: Indices
     values: Floats
@@ -109,7 +109,7 @@ class TopKAccumulator(RoundAccumulator):
         return True
 
     def _check_total(self, slot: int, bucket: Bucket, total: int) -> None:
-        """Check that a worker which announces `total` values in this range can still send exactly k in the round."""
+        """Check that a worker which announces `total` values in this bucket can still send exactly k in the round."""
         announced = self._totals.get(slot, {})
         unannounced = self._expected_count - sum(announced.values()) - total
         remaining_capacity = sum(

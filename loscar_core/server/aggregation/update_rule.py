@@ -45,9 +45,9 @@ because they also multiply the component on which all workers agree."""
 
 @dataclass(frozen=True, slots=True)
 class BucketWeights:
-    """Weights of the workers' updates for one bucket (a range of values that is averaged as a unit).
+    """Weights of the workers' updates for one bucket.
 
-    The tuples have one entry per update, in the order of the workers' indices.
+    The tuples have one entry per update, in slot order.
 
     Attributes:
         scales: Factor by which each update is multiplied first. It is 0 for an update that is discarded as too
@@ -127,12 +127,10 @@ def aggregate(
     known_norms: Sequence[Floats | None] | None = None,
     out: Floats | None = None,
 ) -> Floats:
-    """Combine the workers' updates for one bucket (a range of values) by a speed-weighted, rescaled or a plain mean.
+    """Combine the workers' updates for one bucket by a speed-weighted, rescaled or a plain mean.
 
     Args:
-        weights: Weights of the updates.
         updates: One float32 array of shape (size,) or encoded update per entry of `weights.scales`. None is changed.
-        size: Number of values in the bucket.
         known_norms: `block_norms` of each update where the caller has computed them already, and otherwise None.
             An encoded update needs them.
         out: Contiguous float32 array of shape (size,) that receives the result, or None to allocate one.

@@ -25,9 +25,7 @@ class ContributionWeighting:
     """Computes each worker's weight in the average from its recent speed, and gives diverging workers no weight.
 
     Args:
-        config: Configuration of the run, which determines the aggregation rule.
         divergence_factor: How many times larger than usual an update must be to be discarded.
-        layout: Layout of the model.
         merge_precision: Relative error with which workers merge an average.
 
     Attributes:
@@ -67,11 +65,8 @@ class ContributionWeighting:
         """Check the workers' updates for one bucket for divergence, and return their weights in the average.
 
         Args:
-            plan: Settings of the round.
             workers: Names of all workers that count in the round, including stragglers and recently absent workers.
                 A worker that only the previous server knew has an empty name.
-            stragglers: Names of the workers that have asynchronous rounds.
-            bucket: The range of the round's values that is about to be averaged.
             rms_by_worker: Root mean square of each contribution by worker name, in slot order; 0 if it has no values.
         """
         if not bucket.is_buffer:

@@ -63,8 +63,7 @@ class DisconnectedWorkers:
             self._by_name.pop(self._absences.pop(worker_id).name, None)
 
     def on_round_opened(self, workers: Collection[Member], round_: int, now: float) -> None:
-        """Update the list of disconnected workers when the round after `round_` opens, given all connected
-        `workers`.
+        """Update the absences when the round after `round_` opens for the connected `workers`.
 
         Workers that are active again or did not reconnect in time are forgotten. The others count in the divisor of
         the mean until the rounds have covered the model once. That period restarts if any worker has returned, since

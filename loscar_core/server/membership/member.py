@@ -1,6 +1,6 @@
 """The server's record of one connected worker.
 
-A member is one stream, identified by its name and process ID. It has two states, each with a table of allowed
+A member is one stream, identified by its name and incarnation. It has two states, each with a table of allowed
 transitions: `MemberState` says how it participates in rounds, and `ReplicationState` says what the server sends to it.
 An active member is always in the replication state `READY`.
 
@@ -142,8 +142,6 @@ class SnapshotTransfer:
 class ReplicationProgress:
     """Tracks how up to date a worker's copy of the global model is, like a follower's progress in Raft.
 
-    A snapshot is a transfer of the global model's values, and the outbox is the queue of messages for the worker.
-
     Attributes:
         state: The data that is being sent.
         transfer: The snapshot in progress. It is set exactly in the state `SENDING_SNAPSHOT`.
@@ -182,7 +180,6 @@ class ReplicationProgress:
         self.backlog_bytes += num_bytes
 
     def on_outbox_empty(self) -> None:
-        """Record that all messages that were queued for the worker have been sent."""
         self.backlog_rounds = self.backlog_bytes = 0
         self.resync_sent = False
 
@@ -315,7 +312,7 @@ class Member:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the worker's copy of the global model is up to date, so that a synchronous round may include it."""
+        """Whether the worker has caught up, so that a synchronous round may include it."""
         return self.replication.state is ReplicationState.READY
 
     @property
@@ -332,7 +329,6 @@ class Member:
         """Return how many seconds a round waits for this member once the workers are due to send their updates.
 
         Args:
-            limits: The server's timeouts.
             size_ratio: Size of the round relative to the rounds in which the latency was measured.
         """
         if self.stats.num_latency_samples < RECENT_LATENCY_SAMPLES:
@@ -349,19 +345,19 @@ class Member:
         self.straggler_aggregator = None
 
     def become_active(self) -> None:
-        """Let the open round wait for this worker, whose copy of the global model must be up to date."""
+        """Let the open round wait for this worker, which must be ready."""
         assert self.is_ready
         self._set_state(MemberState.ACTIVE)
 
     def become_suspended(self) -> None:
-        """Exclude the worker from rounds until it reports again that its copy of the global model is up to date."""
+        """Exclude the worker from rounds until it reports again that it is ready."""
         if self.state is MemberState.ACTIVE:
             self._set_state(MemberState.SUSPENDED)
         if self.is_ready:
             self._set_replication(ReplicationState.STREAMING)
 
     def become_straggler(self, aggregator: Aggregator) -> None:
-        """Move a slow worker from the shared rounds to asynchronous rounds of its own, which `aggregator` runs."""
+        """Move the worker to asynchronous rounds of its own, which `aggregator` runs."""
         self.become_suspended()
         self._set_state(MemberState.STRAGGLER)
         self.straggler_aggregator = aggregator
@@ -391,11 +387,7 @@ class Member:
     # Replication
 
     def start_streaming(self, round_: int, transfer: SnapshotTransfer | None) -> None:
-        """Start bringing the worker up to date: send it the model values in `transfer`, and all rounds after
-        `round_`.
-
-        `transfer` is None if the worker lacks no values.
-        """
+        """Send the worker the values in `transfer`, if it lacks any, and all rounds after `round_`."""
         self.become_suspended()
         self._set_replication(ReplicationState.STREAMING if transfer is None else ReplicationState.SENDING_SNAPSHOT)
         progress = self.replication
@@ -420,7 +412,6 @@ class Member:
         self.replication.snapshot_acked = True
 
     def become_ready(self) -> None:
-        """Make the member eligible for synchronous rounds."""
         self._set_replication(ReplicationState.READY)
         self.replication.chunk_size = 0
 

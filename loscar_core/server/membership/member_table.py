@@ -1,4 +1,4 @@
-"""The server's table of connected workers, with their names, indices and leases, and a log of those that have left."""
+"""The server's table of connected workers, with their names, slots and leases, and a log of those that have left."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ class WorkerSlotTable:
     """Assigns each worker a slot (its index in the run), and reserves the slot of a departed worker for its return.
 
     Attributes:
-        roster: The ID of the process in each slot as of the open round. The list is replaced, never mutated.
+        roster: The incarnation in each slot as of the open round. The list is replaced, never mutated.
     """
 
     def __init__(self) -> None:
@@ -142,7 +142,7 @@ class WorkerSlotTable:
         self._pending: dict[int, bytes] = {}  # Roster entries that change when the next round opens.
 
     def other_worker_in_slot(self, slot: int, name: str) -> str | None:
-        """Return the name of a worker other than `name` that holds or has reserved the worker index `slot`, if any."""
+        """Return the name of a worker other than `name` that holds or has reserved `slot`, if any."""
         if self._names.get(slot, name) != name:
             return self._names[slot]
         reservation = self._reserved.get(slot)
@@ -152,7 +152,7 @@ class WorkerSlotTable:
         return {name for name, expiry_s in self._reserved.values() if expiry_s > now}
 
     def assign(self, hello: Hello) -> int:
-        """Give a worker its index in the run: the one it requests, or else its reserved one, or the lowest free one."""
+        """Give a worker the slot that it requests, or else its reserved slot, or the lowest free slot."""
         slot = self._choose(hello)
         self._reserved.pop(slot, None)
         self._names[slot] = hello.name
@@ -163,9 +163,9 @@ class WorkerSlotTable:
         return slot
 
     def release(self, slot: int, expiry_s: float, capacity: int) -> None:
-        """Free the worker index `slot`, but reserve it for its last holder until `expiry_s`.
+        """Free `slot`, but reserve it for its last holder until `expiry_s`.
 
-        At most `capacity` indices stay reserved, since each enlarges the rounds' bitmaps of contributors.
+        At most `capacity` slots stay reserved, since each enlarges the rounds' bitmaps of contributors.
         """
         self._reserved[slot] = (self._names.pop(slot), expiry_s)
         while len(self._reserved) > capacity:
@@ -175,7 +175,7 @@ class WorkerSlotTable:
         self._reserved = {slot: (name, until_s) for slot, (name, until_s) in self._reserved.items() if until_s > now}
 
     def apply_roster_changes(self) -> RosterChange | None:
-        """Update the roster (the process at each worker index) before a round opens, and return the change, if any."""
+        """Update the roster before a round opens, and return the change, if any."""
         if not self._pending:
             return None
         self.roster = self.roster + [None] * (max(self._pending) + 1 - len(self.roster))
@@ -199,8 +199,6 @@ class MemberTable:
 
     Attributes:
         by_peer: The members by stream ID.
-        slots: The assignment of indices to workers.
-        departures: The history of ended streams.
         chunk_bytes: Size of the aggregate messages that are broadcast to the members.
         join_wait_start_s: Server time of the latest join, or at which the server got the global model, if later.
         first_loss_s: Server time at which a worker was first absent after all expected workers had joined, or None.
@@ -225,17 +223,17 @@ class MemberTable:
         return len(self.by_peer)
 
     def workers(self) -> list[Member]:
-        """Return all connected workers, ordered by their index in the run. The caller must not modify the list."""
+        """Return all connected workers, in slot order. The caller must not modify the list."""
         if self._sorted_by_slot is None:
             self._sorted_by_slot = sorted(self.by_peer.values(), key=lambda member: member.slot)
         return self._sorted_by_slot
 
     def active(self) -> list[Member]:
-        """Return the workers that take part in the open round, ordered by their index in the run."""
+        """Return the workers that take part in the open round, in slot order."""
         return [member for member in self.workers() if member.state is MemberState.ACTIVE]
 
     def available(self) -> list[Member]:
-        """Return the workers for a new round: those with an up-to-date copy of the global model.
+        """Return the ready workers, for a new round.
 
         Workers that have sent no update since they joined or missed a round are left out, unless no other remains.
         """
@@ -262,10 +260,10 @@ class MemberTable:
             insists_on_slot: Whether to reject the worker if its requested slot is taken. Otherwise it gets another.
 
         Raises:
-            MalformedMessageError: If the process ID is invalid or another worker's, or a round has no term.
+            MalformedMessageError: If the incarnation is invalid or another worker's, or a round has no term.
             SupersededError: If a newer process has replaced this one.
-            RejectedError: If the server is full, or the name or the requested worker index belongs to another worker.
-            ConfigError: If the name, the worker index or the process ID is not an allowed value.
+            RejectedError: If the server is full, or the name or the requested slot belongs to another worker.
+            ConfigError: If the name, the slot or the incarnation is not an allowed value.
         """
         if len(hello.incarnation) != INCARNATION_ID_BYTES:
             raise MalformedMessageError(
@@ -308,13 +306,13 @@ class MemberTable:
         self.names.add(member)
         self._sorted_by_slot = None
         self._peak_size = max(self._peak_size, len(self))
-        if not hello.was_cut:
+        if not hello.was_cut:  # Otherwise a proxy that cuts streams could postpone the start forever.
             self.join_wait_start_s = now
         self._track_first_loss(now)
         return member
 
     def remove(self, member: Member, reason: LeaveReason, detail: str, now: float) -> Departure:
-        """Remove a worker, and reserve its index in the run for a limited time in case it returns."""
+        """Remove a worker, and reserve its slot for a limited time in case it returns."""
         del self.by_peer[member.peer], self._by_last_seen[member.peer]
         self.names.remove(member)
         self._sorted_by_slot = None
@@ -347,7 +345,6 @@ class MemberTable:
                 self.renew_lease(member, now)
 
     def expired(self, now: float) -> list[Member]:
-        """Return the members whose lease has expired."""
         return [member for member in self.by_peer.values() if now >= member.last_seen_s + self._limits.worker_timeout_s]
 
     def next_lease_expiry(self) -> float | None:

@@ -15,12 +15,7 @@ MAX_PLAUSIBLE_TERM_JUMP = 1 << 32
 class TermTracker:
     """This server's term, and the workers' reports of later terms.
 
-    Args:
-        limits: This server's timeouts.
-        highest_seen: The term of the checkpoint, or 0.
-
     Attributes:
-        current: This server's term.
         highest_seen: The latest term that any worker or checkpoint has reported.
     """
 
@@ -49,7 +44,6 @@ class TermTracker:
         return hello.term >= self.current and hello.incarnation not in self._announced_to
 
     def mark_term_announced(self, incarnation: bytes) -> None:
-        """Record that this server has sent its term to a worker."""
         self._announced_to.add(incarnation)
 
     def check(self, hello: Hello) -> None:

@@ -84,13 +84,12 @@ class ServerState:
     """The state that the server has in every phase, and the operations that phase handlers may perform on it.
 
     Attributes:
-        handler: The handler of the current phase.
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
         micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
         step_counter: The largest step count that any worker has reported.
         now: Server time of the current event, in seconds.
-        effects: The actions for the I/O layer, such as messages to send, that the current event has produced so far.
+        effects: The effects that the current event has produced so far.
     """
 
     handler: PhaseHandler
@@ -263,7 +262,7 @@ class PhaseHandler:
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         """Handle a worker that has joined. `hello` is its first message as it was sent.
 
-        In `member.hello`, the model state of a straggler (a worker with asynchronous rounds) has been removed.
+        In `member.hello`, the model state of a straggler has been removed.
         """
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
@@ -299,9 +298,7 @@ class PhaseHandler:
         return False
 
     def abandon_replica(self) -> frozenset[StateId]:
-        """Give up the server's global model, and return the IDs of the model states in the runs that it has
-        abandoned.
-        """
+        """Give up the server's global model, and return the states of the runs that it has abandoned."""
         return frozenset()
 
     def elapsed_s(self, now: float) -> float:

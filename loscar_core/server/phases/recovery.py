@@ -48,7 +48,6 @@ class Recovery(PhaseHandler):
     """Handles the server's events until it has obtained the global model from a worker, a file or its checkpoint.
 
     Args:
-        server: The state that all phases share.
         is_recovering: Whether the run already exists. Otherwise it starts on this server.
         checkpoint: This server's saved state, if any. It is used unless the workers hold a later state.
         abandoned: The states of runs that this server started and then abandoned.
@@ -66,7 +65,7 @@ class Recovery(PhaseHandler):
         self.is_recovering = is_recovering
         self._checkpoint = checkpoint
         self._abandoned = abandoned
-        self._choice: RecoverySource | None = None  # The latest choice.
+        self._choice: RecoverySource | None = None
         self._considered: frozenset[StateId] = frozenset()  # The states that workers held at the latest choice.
         self._reports: dict[int, ReplicaReport] = {}
         self._all_reports: dict[bytes, ReplicaReport] = {}  # The latest report of each worker, even if it has left.
@@ -390,7 +389,7 @@ class Recovery(PhaseHandler):
 
 
 def _is_valid_plan(plan: RoundPlan, num_parameters: int) -> bool:
-    """Return whether a round's settings are valid for a model of this size, so that workers can be sent the round."""
+    """Return whether a plan is valid for a model of this size, so that workers can be sent the round."""
     if plan.kind is RoundKind.END or not 0 < plan.count <= num_parameters:
         return False
     return plan.kind.is_regular or rounds_to_cover_model(num_parameters, plan.count) <= MAX_FINAL_ROUNDS

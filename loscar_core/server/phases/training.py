@@ -63,12 +63,10 @@ class Training(PhaseHandler):
     """Handles the server's events once it has the global model: sends it to the workers, and runs the rounds.
 
     Args:
-        server: The state that all phases share.
         replica: The initial or recovered global model. Its arrays are copied only if they are read-only.
         unconfirmed: Decides whether a late worker's conflicting model may still replace this one.
         config: The configuration of a recovered run; None for a new run.
         elapsed_s: Run time on earlier servers, in seconds.
-        residual: The error-feedback residual from a checkpoint, or None.
         residual_lost_round: The last round after which the residual was lost. It defaults to the replica's round,
             because workers do not hold the residual.
     """
@@ -219,17 +217,11 @@ class Training(PhaseHandler):
 
         A report about a model state that the server has abandoned is ignored, since the member is being sent a new one.
         """
-        if member.replication.transfer is None and self.aggregator.aggregator_for(member).replica.has_reached_position(
-            position
-        ):
-            member.acknowledge_snapshot(position.round)
-        if (
-            member.straggler_aggregator is not None
-            or member.replication.transfer is not None
-            or not member.is_streaming
-        ):
+        is_downloading = member.replication.transfer is not None
+        if is_downloading or not self.aggregator.aggregator_for(member).replica.has_reached_position(position):
             return False
-        if not self.aggregator.replica.has_reached_position(position):
+        member.acknowledge_snapshot(position.round)
+        if member.straggler_aggregator is not None or not member.is_streaming:
             return False
         member.become_ready()
         self.aggregator.on_member_returned(member)
@@ -357,15 +349,13 @@ class Training(PhaseHandler):
         self.server.emit(*self._catch_up.send_full_snapshot(straggler.member, self.now))
 
     def _promote_all(self) -> None:
-        """Return all connected stragglers (slow workers) to the synchronous rounds, and forget the disconnected
-        ones.
-        """
+        """Return all connected stragglers to the synchronous rounds, and forget the disconnected stragglers."""
         for straggler in self.stragglers.connected:
             self._promote(straggler)
         self.stragglers.clear()
 
     def _serve_straggler(self, straggler: StragglerAggregator) -> None:
-        """Apply and answer what a slow worker has sent asynchronously, if the shared round can accept it now."""
+        """Apply and answer what a straggler has sent, if the synchronous round can accept it now."""
         if straggler.open_round is None or not self.aggregator.accepts_async_updates:
             return
         server, member = self.server, straggler.member
@@ -426,27 +416,24 @@ class Training(PhaseHandler):
 
     def _report_lost_progress(self, reasons: dict[str, str]) -> None:
         """Record and log that the final model lacks the last training steps of these workers, and notify them."""
+        lost_progress = self.server.ending.lost_progress
         for name, reason in reasons.items():
-            if (
-                name not in self.server.ending.lost_progress
-                and len(self.server.ending.lost_progress) < self.limits.max_workers
-            ):
-                self.server.ending.lost_progress[name] = reason
+            # Workers can join a finished run under ever new names, so the record needs a limit.
+            if name not in lost_progress and len(lost_progress) < self.limits.max_workers:
+                lost_progress[name] = reason
                 self.server.warn(describe_missing_final_update(name, reason))
                 self._notify_of_lost_progress(name)
 
     def _notify_of_lost_progress(self, name: str) -> None:
         if (member := self.members.names.by_name.get(name)) is not None:
-            self.server.send(
-                member, LogMessage(describe_missing_final_update(name, self.server.ending.lost_progress[name]))
-            )
+            reason = self.server.ending.lost_progress[name]
+            self.server.send(member, LogMessage(describe_missing_final_update(name, reason)))
 
     def _advance_rounds(self, bucket: int | None = None) -> None:
         """Average, commit and open rounds until a round has to wait for workers.
 
         Args:
-            bucket: Index of the only range of the round's values that has received data since the last call, or None
-                to check all ranges.
+            bucket: The only bucket that has received data since the last call, or None to check all buckets.
         """
         if bucket is None:
             self._has_postponed_buckets = False
@@ -472,7 +459,7 @@ class Training(PhaseHandler):
             bucket = None
 
     def _reduce(self, accumulator: RoundAccumulator, buckets: Collection[int]) -> None:
-        """Average the given ranges of the round's values and broadcast the results. Commit the round if it is done."""
+        """Close `buckets` and broadcast their aggregates. Commit the round if it is complete."""
         self.stragglers.end_overdue_stragglers(self.now)
         chunks, num_values = [], 0
         for bucket in buckets:
@@ -499,7 +486,7 @@ class Training(PhaseHandler):
             self._last_wait_message = text
 
     def _on_no_workers(self, barrier: RoundBarrier) -> None:
-        """Handle a round without workers: recall the slow workers from their asynchronous rounds, if there are any.
+        """Handle a round without workers: recall the stragglers, if there are any.
 
         A run that is stopping finishes once no worker can be expected anymore.
         """
@@ -511,7 +498,7 @@ class Training(PhaseHandler):
             self.finish(stop_reason)
 
     def _promotion_time(self, barrier: RoundBarrier) -> float | None:
-        """Return when slow workers are recalled to the synchronous rounds because those have no workers, or None."""
+        """Return when the stragglers are recalled to the synchronous rounds because those have no workers, or None."""
         since_s = barrier.no_workers_since_s
         return None if since_s is None or not self.stragglers.connected else since_s + self.limits.worker_timeout_s
 
@@ -520,7 +507,8 @@ class Training(PhaseHandler):
         server, aggregator = self.server, self.aggregator
         replica = aggregator.replica
         plan = accumulator.plan
-        previous_digest, roster = replica.digest, self.members.slots.roster
+        previous_digest = replica.digest
+        roster = self.members.slots.roster
         aggregator.commit(server.terms.current, self.now)
         is_urgent = aggregator.late_members or any(map(is_slowed_by_its_limit, self.members.active()))
         slow = find_straggler(aggregator) if is_urgent or aggregator.tuner.is_due(self.now) else None
@@ -528,11 +516,11 @@ class Training(PhaseHandler):
             self._lost_progress.on_final_round(accumulator)
         if (change := aggregator.autotune(self.now)) is not None:
             server.debug(change)
-        next_plan, elapsed_s = self._next_plan(), self.elapsed_s(self.now)
+        next_plan = self._next_plan()
+        elapsed_s = self.elapsed_s(self.now)
         if next_plan.kind is RoundKind.END and self._has_final_round:
-            self._report_lost_progress(
-                self._lost_progress.on_run_finished()
-            )  # Workers leave as soon as they know of the end.
+            # This precedes the commit message, because workers leave as soon as they know of the end.
+            self._report_lost_progress(self._lost_progress.on_run_finished())
         if slow is not None and next_plan.kind.is_regular:
             self._demote(slow)
             straggler = slow.straggler_aggregator
@@ -541,21 +529,22 @@ class Training(PhaseHandler):
                 aggregator.reset_tuner()
         server.broadcast(aggregator.make_commit_message(next_plan, elapsed_s))
         self._catch_up.on_commit(accumulator)
+        duration_s = self.now - aggregator.opened_s
         server.emit(
             fx.RoundCommitted(
-                replica.position,
-                plan,
-                self.now - aggregator.opened_s,
-                accumulator.members,
-                tuple(accumulator.weights()),
-                tuple(sorted(accumulator.fully_contributed_slots())),
-                replica.digest,
-                previous_digest,
-                tuple(accumulator.contributor_bitmaps()),
-                roster,
+                position=replica.position,
+                plan=plan,
+                duration_s=duration_s,
+                members=accumulator.members,
+                weights=tuple(accumulator.weights()),
+                included=tuple(sorted(accumulator.fully_contributed_slots())),
+                digest=replica.digest,
+                previous_digest=previous_digest,
+                bitmaps=tuple(accumulator.contributor_bitmaps()),
+                roster=roster,
             )
         )
-        num_bytes, duration_s = accumulator.aggregate_bytes, self.now - aggregator.opened_s
+        num_bytes = accumulator.aggregate_bytes
         if (estimate := self._traffic.on_commit(plan, num_bytes, duration_s, len(self.members.by_peer))) is not None:
             server.log(estimate)
         self._handle_faulty_workers()
@@ -585,7 +574,7 @@ class Training(PhaseHandler):
         self.aggregator.start_round(plan, self.now, reopened=reopened)
 
     def _announce(self) -> None:
-        """Broadcast the open round's settings. This is needed when no preceding commit message has carried them."""
+        """Broadcast the open round's plan. This is needed when no preceding commit message has carried them."""
         for message in self.aggregator.messages_announcing_open_round(self.elapsed_s(self.now)):
             self.server.broadcast(message)
 

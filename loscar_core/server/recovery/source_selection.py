@@ -34,7 +34,7 @@ from loscar_core.protocol.worker_identity import worker_id_of
 T = TypeVar("T")
 
 StateId = tuple[Position, int]
-"""Identifies a state of the global model by its position (a term and a round) and its digest."""
+"""Identifies a state of the global model by its position and its digest."""
 
 INITIAL_STATE_ID: StateId = (Position(), 0)
 """Any state before round 1."""
@@ -45,13 +45,10 @@ ChecksummedStateId = tuple[StateId, int]
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReport:
-    """A worker's description of its replica (its copy of the global model), which a restarted server recovers from.
+    """A worker's description of its replica, which a restarted server recovers from.
 
     Attributes:
-        peer: ID of the worker's stream.
-        hello: The message from which the report was taken.
         position: The replica's term and round. The round is 0 if the worker knows the run but has committed no round.
-        digest: The replica's digest.
         members: Number of members of its last round.
         chain: The last consecutive states that the replica passed, ending with the current one.
         checksum: Checksum of its current values.
@@ -102,12 +99,10 @@ class ReplicaReport:
 
 @dataclass(frozen=True, slots=True)
 class RecoverySource:
-    """The replica (a worker's copy of the global model) that was chosen for recovery, and how many workers confirm it.
+    """The replica that was chosen for recovery, and how many workers confirm it.
 
     Attributes:
         peer: ID of the stream of the worker that holds the replica.
-        position: The replica's term and round.
-        digest: The replica's digest.
         confirmations: Number of connected workers that have passed the state that the replica continues.
         has_majority: Whether these workers are a majority of the members of that state's round.
     """
@@ -120,7 +115,7 @@ class RecoverySource:
 
 
 def choose_recovery_source(reports: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
-    """Choose the replica (a worker's copy of the global model) from which a restarted server recovers the run.
+    """Choose the replica from which a restarted server recovers the run.
 
     Args:
         reports: One report for each connected worker that knows the run.
@@ -200,14 +195,10 @@ def _best_candidate(
 
 
 def deprioritize_discarded_runs(reports: list[ReplicaReport], abandoned: Container[StateId]) -> list[ReplicaReport]:
-    """Discount the workers whose model comes from a run that this server started by mistake and then abandoned.
+    """Discount the workers whose model comes from an `abandoned` run, which this server had started by mistake.
 
     Their reports are reset to round 0 unless they outnumber the other workers with a model. This lets the original
     run win the recovery, however far the mistaken run has advanced.
-
-    Args:
-        reports: The model states that the connected workers report.
-        abandoned: The model states of the abandoned runs.
     """
     others = [report for report in reports if (report.position, report.digest) not in abandoned]
     stale = [report for report in reports if (report.position, report.digest) in abandoned]

@@ -22,8 +22,6 @@ class UnconfirmedRun:
     old checkpoint. The workers that hold the real run arrive shortly afterwards.
 
     Args:
-        limits: This server's timeouts.
-        now: Server time in seconds.
         started_here: Whether the run was started on this server instead of being recovered.
         confirmed: Whether a majority of at least two workers has confirmed the server's model.
         considered: The model states that workers held when the server chose its model.
@@ -71,8 +69,7 @@ class UnconfirmedRun:
         )
 
     def add_conflicting_replica(self, hello: Hello, workers: list[Member], now: float) -> None:
-        """Count a worker whose model conflicts with the server's, and return only if the server must give up its
-        own.
+        """Count a worker with a conflicting replica, and return only if the server must give up its global model.
 
         The server does so once such workers are as many as the connected `workers`. In a recovered run, only the
         connected workers that joined with a copy of the global model count, if there are any.

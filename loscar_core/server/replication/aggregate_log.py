@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,19 +19,19 @@ from loscar_core.protocol.round_plan import HISTORY_ROUNDS
 from loscar_core.units import ceil_div
 
 
+class _LoggedChunk(NamedTuple):
+    header: AggregateChunk  # Without `values` and `indices`, which are in the ring buffer.
+    values_bytes: int
+    indices_bytes: int
+
+
 @dataclass(frozen=True, slots=True)
 class _LoggedRound:
-    """The aggregate of one round.
-
-    Attributes:
-        number: Number of the round.
-        start: Number of bytes that were written to the ring buffer before this round.
-        chunks: Each message without its payloads, with the sizes of its `values` and its `indices` in bytes.
-    """
+    """The aggregate of one round. `start` counts the bytes that were written to the ring buffer before it."""
 
     number: int
     start: int
-    chunks: list[tuple[AggregateChunk, int, int]]
+    chunks: list[_LoggedChunk]
 
 
 class AggregateLog:
@@ -62,7 +63,10 @@ class AggregateLog:
             return
         while self._rounds and self._num_written + num_bytes - self._rounds[0].start > capacity:
             self._rounds.popleft()
-        headers = [(replace(chunk, values=b"", indices=b""), len(chunk.values), len(chunk.indices)) for chunk in chunks]
+        headers = [
+            _LoggedChunk(replace(chunk, values=b"", indices=b""), len(chunk.values), len(chunk.indices))
+            for chunk in chunks
+        ]
         self._rounds.append(_LoggedRound(round_, self._num_written, headers))
         for chunk in chunks:
             self._write(memoryview(chunk.values))
@@ -74,10 +78,10 @@ class AggregateLog:
             if logged.number <= round_:
                 continue
             start = logged.start
-            for header, values_size, indices_size in logged.chunks:
-                values = self._read(start, values_size)
-                indices = self._read(start + values_size, indices_size)
-                start += values_size + indices_size
+            for header, values_bytes, indices_bytes in logged.chunks:
+                values = self._read(start, values_bytes)
+                indices = self._read(start + values_bytes, indices_bytes)
+                start += values_bytes + indices_bytes
                 yield replace(header, values=values, indices=indices)
 
     def _write(self, data: memoryview) -> None:

@@ -1,6 +1,6 @@
 """Brings the workers' copies of the global model up to date, and streams the aggregates of new rounds to them.
 
-Both sides derive the coordinates of the missed rounds from their settings, and the server sends the current values of
+Both sides derive the coordinates of the missed rounds from their plans, and the server sends the current values of
 the global model at those coordinates. Sending values instead of missed aggregates needs no state per absent worker.
 For a very large model, the values of even one round are too many, so the server replays the missed rounds from its
 `AggregateLog` while that still has them.
@@ -58,15 +58,12 @@ def plan_catch_up(
     chunk_size: int = 0,
     first_logged_round: int | None = None,
 ) -> tuple[CatchUp, SnapshotTransfer | None]:
-    """Determine which values a member needs to bring its replica (copy of the global model) up to date.
+    """Determine which values a member needs to catch up with the global model `state`.
 
     Args:
-        state: The server's global model.
-        seed: The run's seed.
-        sizes: The protocol's message sizes.
         term_history: The first round of each term in the member's replica.
         round_: Last round of the member's replica, or None to send the whole model.
-        recent_plans: Settings of the member's last rounds, some of which the run may have abandoned.
+        recent_plans: Plans of the member's last rounds, some of which the run may have abandoned.
         digests: Digests of the member's last rounds. The member gets the whole model unless they match the server's at
             the last common round, since two servers may have used the same term. None skips this check.
         chunk_size: Number of values per message; 0 for the default.
@@ -121,15 +118,7 @@ def resume_transfer(
     transfer: SnapshotTransfer | None,
     partial_snapshot: PartialSnapshot,
 ) -> tuple[CatchUp, SnapshotTransfer | None, SnapshotTransfer | None]:
-    """Shorten a catch-up by the prefix that the worker has, if few of its values have changed since.
-
-    Args:
-        state: The server's global model.
-        seed: The run's seed.
-        sizes: The protocol's message sizes.
-        catch_up: The message that announces the transfer.
-        transfer: The transfer of the values; None for a replay, or if the worker lacks no values.
-        partial_snapshot: The prefix that the worker holds from an interrupted transfer.
+    """Continue an interrupted catch-up from the worker's offset, if few values before it have changed since.
 
     Returns:
         The updated announcement, the remaining transfer, and a transfer of the changed values in the prefix (or
@@ -150,6 +139,8 @@ def resume_transfer(
     indices = missed_coordinates(seed, num_parameters, newer, sizes)
     if indices is None or offset >= transfer.total:
         return unchanged
+    # Rounds committed since then changed part of the prefix. Those values go first, because the next commit assumes
+    # that the prefix is current.
     patch = indices[indices < offset]
     resumed = replace(catch_up, plans=catch_up.plans if is_sparse else newer, resume_offset=offset)
     patch_transfer = replace(transfer, indices=patch, total=patch.size) if patch.size else None
@@ -183,17 +174,18 @@ class CatchUpSender:
         self.created_s = self.last_sent_s = now
         self._aggregator = aggregator
         self._clock = clock
-        self._members, self._config, self._limits = aggregator.members, aggregator.config, aggregator.limits
+        self._members = aggregator.members
+        self._config = aggregator.config
+        self._limits = aggregator.limits
         self._sizes = aggregator.limits.sizes
         self._avoids_snapshots = aggregator.memory_policy.avoids_snapshots
         self._log = AggregateLog(aggregator.memory_policy.aggregate_log_bytes, aggregator.limits.file_allocator)
 
     def on_join(self, member: Member, hello: Hello, now: float) -> list[ServerEffect]:
-        """Return the send actions that bring a joining worker's copy of the global model up to date.
+        """Return the effects that catch up a joining worker.
 
         Raises:
-            RoundMismatchError: If the copy that `hello` describes shares no round with the server's and is further
-                ahead.
+            RoundMismatchError: If the worker's replica shares no round with the server's and is further ahead.
         """
         state = self._aggregator.aggregator_for(member).replica
         worker_round = hello.position.round

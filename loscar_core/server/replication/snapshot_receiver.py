@@ -23,8 +23,6 @@ class IncomingWorkerSnapshot:
 
     Args:
         hello: The hello of the first donor.
-        sizes: The protocol's message sizes.
-        kind: The requested kind of snapshot.
 
     Attributes:
         peer: ID of the stream on which the values were last requested.
@@ -74,11 +72,10 @@ class IncomingWorkerSnapshot:
         self.advanced_s = -math.inf
 
     def discard_values(self) -> None:
-        """Forget the values that have arrived."""
         self.filled = self._requested_offset = self._checksum = 0
 
     def add(self, chunk: SnapshotChunk, now: float) -> bool:
-        """Store the next chunk of the snapshot (the model that a worker sends), and return whether it is complete.
+        """Store the next chunk of the snapshot, and return whether it is complete.
 
         Raises:
             MalformedMessageError: If the chunk is unexpected, or an anchor from one stream has the wrong checksum.

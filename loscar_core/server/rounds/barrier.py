@@ -1,9 +1,9 @@
 """Decides which workers a synchronous round waits for, and for how long.
 
-A round's values are split into buckets. A bucket closes (is averaged) when every active participant has either sent
-it or passed its deadline, and enough have sent it. The final round of a run also waits for stragglers and for
-disconnected workers that may return, since no later round could include their training. Any round waits briefly for a
-participant whose streams are cut again and again, or it would never include the end of that worker's contributions.
+A bucket of the round closes (is averaged) when every active participant has either sent it or passed its deadline, and
+enough participants have sent it. The final round of a run also waits for stragglers and for disconnected workers that
+may return, since no later round could include their training. Any round waits briefly for a participant whose streams
+are cut again and again, or it would never include the end of that worker's contributions.
 
 `RoundBarrier.decide` changes nothing. The caller passes its result to `RoundBarrier.record_decision` and then
 carries it out.
@@ -30,9 +30,9 @@ IDLE_WORKER_GRACE_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class AggregateBuckets:
-    """The decision to average `buckets` (indices of ranges of the round's values) now. The list may be empty.
+    """The decision to close `buckets` now. The list may be empty.
 
-    The other ranges still wait for the workers in `awaited`, which is sorted with the slowest last.
+    The other buckets still wait for the workers in `awaited`, which is sorted with the slowest last.
     """
 
     buckets: Sequence[int] = ()
@@ -59,7 +59,7 @@ class WaitForWorkers:
 
 @dataclass(frozen=True, slots=True)
 class WaitForStragglers:
-    """The decision to delay the run's last round until the slow, asynchronous workers have sent their last updates."""
+    """The decision to delay the run's last round until the stragglers have sent their last updates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,11 +89,6 @@ class RoundBarrier:
     """Decides which workers the open synchronous round waits for, and when their updates can be averaged.
 
     Args:
-        round_: The round's participants and the updates that they have sent so far.
-        timing: The times from which deadlines are computed.
-        limits: The server's timeouts.
-        members: All connected workers.
-        disconnected: Workers that have dropped out of the rounds and may return.
         is_idle: Returns whether a member's contribution would have no weight.
     """
 
@@ -147,10 +142,9 @@ class RoundBarrier:
     def decide(
         self, now: float, *, bucket: int | None = None, stopping: bool = False, stragglers_pending: bool = False
     ) -> Decision:
-        """Return whether to average some of the round's buckets (ranges of values), restart the round or keep waiting.
+        """Return whether to close buckets, restart the round or keep waiting.
 
         Args:
-            now: Server time in seconds.
             bucket: The only bucket that has changed since the last decision, or None to check all remaining buckets.
             stopping: Whether the run is ending.
             stragglers_pending: Whether a connected straggler has not sent its last update yet.
@@ -172,11 +166,11 @@ class RoundBarrier:
         return self._decide_on_buckets(buckets, active, now, stopping=stopping)
 
     def may_wait_for_stragglers(self, now: float) -> bool:
-        """Return whether this round ends the run and can still wait for a slow worker's last asynchronous update."""
+        """Return whether this round ends the run and can still wait for a straggler's last update."""
         return self.is_final_round_without_aggregates and now < self.hard_deadline_s
 
     def is_waiting_for_contributions(self, now: float) -> bool:
-        """Return True if the range of values that arrived last still lacks updates, so `decide` can be skipped."""
+        """Return True if the bucket that arrived last still lacks contributions, so `decide` can be skipped."""
         return now < self._blocked_until_s or bool(self._awaited)
 
     def next_deadline(self, now: float) -> float | None:
@@ -220,7 +214,7 @@ class RoundBarrier:
             self._timeouts = sorted(self._future_timeouts(now), key=itemgetter(0), reverse=True)
 
     def on_bucket_received(self, sender: Member, bucket: int, now: float) -> None:
-        """Update the cached deadlines and awaited workers after `sender` has delivered one range of its update."""
+        """Update the cached deadlines and awaited workers after `sender` has delivered a bucket."""
         self._prune_timeouts()
         if self._is_final and sender.straggler_aggregator is None:
             self._final_bucket_s = now
@@ -312,10 +306,10 @@ class RoundBarrier:
         return AggregateBuckets(closable, sorted(awaited, key=lambda member: (member.stats.latency_s, member.slot)))
 
     def _has_enough(self, contributors: set[int], active: list[Member], now: float, *, stopping: bool) -> bool:
-        """Return whether enough workers have sent a range of the round's values to average it without the others.
+        """Return whether enough workers have sent a bucket to close it without the others.
 
-        The `contributors` must be at least half of the active workers, or as many as can still be expected. A range
-        without any update passes only if other workers are waiting for a round, or the run is ending.
+        The `contributors` must be at least half of the active workers, or as many as can still be expected. A bucket
+        without any contribution passes only if other workers are waiting for a round, or the run is ending.
         """
         if 2 * len(contributors) >= len(active):
             return True
@@ -324,7 +318,7 @@ class RoundBarrier:
         return len(contributors) >= num_expected and (bool(contributors) or others_wait or stopping)
 
     def _deadline_of(self, member: Member) -> float:
-        """Return the server time after which the round's values may be averaged without `member`."""
+        """Return the server time after which buckets may close without `member`."""
         if not self._is_final:
             return self.timing.pause_end_s + member.deadline_s(self._limits, self.timing.size_ratio)
         timeout_s = self._limits.round_timeout_s

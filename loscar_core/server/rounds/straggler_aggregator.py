@@ -96,10 +96,8 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
     latency_s, num_samples = slowest.stats.recent_latency_s, slowest.stats.rounds_contributed
     if aggregator.memory_policy.avoids_snapshots and slowest not in aggregator.late_members:
         # A wrong demotion costs a replica and a full snapshot, so a brief slowdown must not cause one.
-        latency_s, num_samples = (
-            min(latency_s, slowest.stats.latency_s),
-            min(num_samples, slowest.stats.num_latency_samples),
-        )
+        latency_s = min(latency_s, slowest.stats.latency_s)
+        num_samples = min(num_samples, slowest.stats.num_latency_samples)
     costly = _is_costly(aggregator, slowest, latency_s, members)
     return slowest if costly and (num_samples >= MIN_LATENCY_SAMPLES or is_slowed_by_its_limit(slowest)) else None
 
@@ -121,12 +119,10 @@ def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Se
 
 
 class StragglerAggregator(Aggregator):
-    """Runs the asynchronous rounds of one slow worker, and mirrors that worker's copy of the global model.
+    """Runs the asynchronous rounds of one straggler, and mirrors that worker's copy of the global model.
 
     Args:
-        sync_aggregator: Runs the other workers' synchronous rounds. Its global model is copied.
-        member: The slow worker. It holds the current global model or is about to receive it.
-        now: Server time in seconds.
+        member: The straggler. It holds the current global model or is about to receive it.
         storage: Float32 array that receives the parameters of the copy.
     """
 
@@ -160,7 +156,6 @@ class StragglerAggregator(Aggregator):
         return not _is_costly(sync, member, RETURN_TO_SYNC_LATENCY_MARGIN * size_ratio * member.stats.latency_s, others)
 
     def _open(self, now: float) -> RoundPlan:
-        """Open the slow worker's next asynchronous round, and return that round's settings."""
         plan = self._next_plan()
         self.set_open_round(_AsyncAccumulator(plan, self._sync, self.replica, self.member), now)
         return plan
@@ -184,16 +179,10 @@ class StragglerAggregator(Aggregator):
     def aggregate_received_buckets(
         self, term: int, elapsed_s: float, now: float, message_bytes: int
     ) -> list[ServerMessage]:
-        """Process the buckets (ranges of values) of a slow worker's update that have arrived, and return the replies.
+        """Close the buckets that the straggler has completed, and return the replies.
 
         After the last bucket, add the update to the server's error-feedback residual, commit the worker's round and
         open its next one. Call this only while `SyncAggregator.accepts_async_updates` is true.
-
-        Args:
-            term: This server's term.
-            elapsed_s: Run time in seconds.
-            now: Server time in seconds.
-            message_bytes: Maximum size of an aggregate message.
         """
         accumulator = self.open_round
         sync = self._sync
@@ -225,17 +214,17 @@ class StragglerAggregator(Aggregator):
 
 
 class _AsyncAccumulator(RoundAccumulator):
-    """Collects a slow worker's update in one of its asynchronous rounds, and computes the reply to it."""
+    """Collects a straggler's update in one of its asynchronous rounds, and computes the reply to it."""
 
     def __init__(self, plan: RoundPlan, sync: SyncAggregator, replica: GlobalModelReplica, member: Member) -> None:
         slots = {member.slot: member.incarnation}
         super().__init__(plan, sync.config.seed, replica, None, slots, sync.limits, sync.make_weight_fn(plan, [member]))
         self.progress = np.zeros(indexer_size(self.indexer), np.float32)
-        """The worker's weighted update, filled in as its ranges of values are processed."""
+        """The worker's weighted update, filled in as its buckets close."""
         self._sync = sync
 
     def _aggregate(self, state: BucketSum, out: Floats) -> None:
-        """Write the global model, including the slow worker's new update, minus that worker's copy, into `out`."""
+        """Write the global model, including the straggler's new update, minus that worker's copy, into `out`."""
         bucket, sync = state.bucket, self._sync
         span = slice(bucket.start, bucket.stop)
         indexer = slice_indexer(self.indexer, span)
@@ -244,6 +233,6 @@ class _AsyncAccumulator(RoundAccumulator):
         out -= self._replica.vector[indexer]
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
-        """Return the global model's buffers in one range, or None if they equal the slow worker's values `known`."""
+        """Return the global model's buffers in one bucket, or None if they equal the straggler's values `known`."""
         global_buffers = self._sync.replica.buffers[state.bucket.start : state.bucket.stop]
         return None if global_buffers.tobytes() == known.tobytes() else global_buffers

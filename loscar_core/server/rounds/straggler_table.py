@@ -11,11 +11,7 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
 class StragglerTable:
-    """Tracks the stragglers (slow workers), each with an aggregator that runs asynchronous rounds for it alone.
-
-    Args:
-        sync_aggregator: The aggregator of the synchronous rounds.
-    """
+    """The stragglers, each with an aggregator that runs asynchronous rounds for it alone."""
 
     def __init__(self, sync_aggregator: SyncAggregator) -> None:
         self._sync = sync_aggregator
@@ -27,13 +23,11 @@ class StragglerTable:
 
     @property
     def connected(self) -> list[StragglerAggregator]:
-        """The objects that run the asynchronous rounds of the connected stragglers, one per worker."""
         return [
             aggregator for aggregator in self._aggregators.values() if aggregator.member.state is MemberState.STRAGGLER
         ]
 
     def aggregator_for(self, member: Member) -> StragglerAggregator | None:
-        """Return the object that runs the worker's asynchronous rounds, or None if it is not a straggler."""
         return None if member.straggler_aggregator is None else self._aggregators.get(member.worker_id)
 
     def demote_to_straggler(self, member: Member, now: float) -> bool:
@@ -74,7 +68,6 @@ class StragglerTable:
             del self._aggregators[member.worker_id]
 
     def clear(self) -> None:
-        """Discard the state of all stragglers' asynchronous rounds."""
         self._aggregators.clear()
 
     def disconnected_deadlines(self) -> dict[bytes, float]:
@@ -111,6 +104,5 @@ class StragglerTable:
                 aggregator.end()
 
     def end(self) -> None:
-        """End the rounds of all stragglers."""
         for aggregator in self._aggregators.values():
             aggregator.end()

@@ -9,6 +9,7 @@ import math
 from collections import deque
 from collections.abc import Collection, Generator, Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -44,15 +45,16 @@ ROUND_RATE_MARGIN = 2.0
 """Factor by which the recent rate of rounds may exceed the run's average rate."""
 
 
+class _ArrayCopy(NamedTuple):
+    source: Floats
+    target: Floats
+
+
 class SyncAggregator(Aggregator):
     """The server's copy of the global model and the synchronous rounds that update it.
 
     Args:
         replica: The global model to start from. It is updated in place.
-        layout: Layout of the model.
-        config: The run's configuration.
-        limits: This server's timeouts and limits.
-        members: The connected workers.
         residual: A saved error-feedback residual (float32, one value per parameter), which is copied, or None.
         residual_lost_round: The last round after which a server continued without the residual; 0 if there is none.
 
@@ -88,19 +90,19 @@ class SyncAggregator(Aggregator):
         merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout, merge_precision)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
-        self._copies: list[list[tuple[Floats, Floats]]] = []  # (source, copy) pairs of each copy in progress.
+        self._copies: list[list[_ArrayCopy]] = []  # The arrays of each copy in progress.
 
     def _allocate_residual(self) -> Floats:
-        """Return a zeroed error-feedback residual, backed by a file if the model is very large and the disk has
-        space.
-        """
+        """Return a zeroed residual, backed by a file if the memory policy asks for that and the disk has space."""
         size = self.replica.vector.size
         in_file = self.limits.file_allocator(size) if self.memory_policy.residual_on_disk else None
         return np.zeros(size, np.float32) if in_file is None else in_file
 
     def next_plan(self, *, stopping: bool) -> RoundPlan:
-        """Return the settings of the round after the last committed one. `stopping` says whether the run is ending."""
-        round_, num_parameters, sizes = self.replica.position.round + 1, self.replica.vector.size, self.limits.sizes
+        """Return the plan of the round after the last committed one. `stopping` says whether the run is ending."""
+        round_ = self.replica.position.round + 1
+        num_parameters = self.replica.vector.size
+        sizes = self.limits.sizes
         # If a finished run was extended, its old final rounds must not end it again.
         recent = self.replica.history.last(MAX_FINAL_ROUNDS)
         plans = [entry.plan for entry in recent if entry.position.round > self.config.generation_round]
@@ -115,8 +117,6 @@ class SyncAggregator(Aggregator):
         """Open a round for the available members.
 
         Args:
-            plan: The round's number, coordinate selection and wire dtype.
-            now: Server time in seconds.
             reopened: Whether this restarts the open round. All participants must then send their contributions again.
         """
         for member in self.members.available():
@@ -207,7 +207,7 @@ class SyncAggregator(Aggregator):
         )
 
     def add_contribution(self, member: Member, message: Contribution, now: float) -> bool:
-        """Add a chunk of a worker's update to its open round, and return whether it completed one range of values.
+        """Add a chunk of a worker's update to its open round, and return whether it completed a bucket.
 
         Raises:
             RoundMismatchError, SelectionMismatchError, MalformedMessageError, NonFiniteError: If the message is
@@ -351,7 +351,7 @@ class SyncAggregator(Aggregator):
         return accumulator
 
     def aggregator_for(self, member: Member) -> Aggregator:
-        """Return the object that runs the worker's rounds: a separate one for a straggler, and otherwise this one."""
+        """Return the aggregator of the member's rounds, which is this one unless the member is a straggler."""
         return member.straggler_aggregator or self
 
     def workers_counted_in_mean(self, contributors: Collection[Member] = ()) -> list[str]:
@@ -381,9 +381,7 @@ class SyncAggregator(Aggregator):
         """Add a straggler's update to the error-feedback residual, from which later rounds deliver it to the others.
 
         Args:
-            indexer: The coordinates of the update.
             update: The weighted contribution, one float32 value per coordinate.
-            incarnation: ID of the straggler's process.
             entry: The record that this update was applied, which the next commit sends to all members.
         """
         if self.residual is None:
@@ -408,29 +406,30 @@ class SyncAggregator(Aggregator):
             Copies of the model and of the residual, if there is one, both as of the latest commit.
         """
         replica, residual = self.replica, self.residual
-        arrays = [(replica.vector, np.empty_like(replica.vector) if vector_out is None else vector_out)]
+        vector_out = np.empty_like(replica.vector) if vector_out is None else vector_out
+        arrays = [_ArrayCopy(replica.vector, vector_out)]
         if residual is not None:
-            arrays.append((residual, np.empty_like(residual) if residual_out is None else residual_out))
+            residual_out = np.empty_like(residual) if residual_out is None else residual_out
+            arrays.append(_ArrayCopy(residual, residual_out))
         self._copies.append(arrays)  # Commits also update the blocks that are already copied.
         try:
             for start in range(0, replica.vector.size, self.limits.sizes.checkpoint_block_size):
                 block = slice(start, start + self.limits.sizes.checkpoint_block_size)
-                for values, copy in arrays:
-                    copy[block] = values[block]
+                for source, target in arrays:
+                    target[block] = source[block]
                 yield
         finally:
             self._copies = [other for other in self._copies if other is not arrays]
         if residual is None and self.residual is not None:  # The residual was created during the copy.
-            return replica.copy(arrays[0][1]), self.residual.copy()
-        return replica.copy(arrays[0][1]), None if residual is None else arrays[1][1]
+            return replica.copy(vector_out), self.residual.copy()
+        return replica.copy(vector_out), None if residual is None else residual_out
 
     def _update_copies(self, indexer: Indexer) -> None:
         """Write changed coordinates into the unfinished copies of the model that checkpoints and downloads take."""
         for arrays in self._copies:
-            for values, copy in arrays:
-                copy[indexer] = values[indexer]
+            for source, target in arrays:
+                target[indexer] = source[indexer]
 
 
 def _round_bytes(plan: RoundPlan) -> int:
-    """Return the payload bytes of a round's parameters."""
     return payload_size(plan.wire_dtype, plan.count)

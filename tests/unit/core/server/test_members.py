@@ -173,7 +173,7 @@ def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> Non
 
 def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
     run = make_cluster(2, density=1.0, local_steps=3)
-    run.machine.limits = replace(run.limits, slot_ttl_s=0.0)
+    run.machine.limits = run.machine.handler.limits = replace(run.limits, slot_ttl_s=0.0)
     run.machine.members._limits = run.machine.limits
     run.drain()
     mover, other = run.workers
