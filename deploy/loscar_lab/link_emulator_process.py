@@ -53,7 +53,7 @@ async def run_link(
             await stop.wait()
         finally:
             await proxy.close()
-        totals = f"{proxy.bytes_up} bytes up, {proxy.bytes_down} bytes down"
+        totals = f"{proxy.up.forwarded_bytes} bytes up, {proxy.down.forwarded_bytes} bytes down"
         print_line(f"link closed: {totals}, {proxy.connections_total} connections")
     finally:
         for signum in handled:

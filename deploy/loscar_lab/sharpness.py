@@ -71,7 +71,6 @@ class LossLandscape:
         """Load the landscape of a finished run.
 
         Args:
-            task: The run's task.
             path: File of the global model, which supplies the buffers.
             workers: Files of the workers' last local models.
 

@@ -15,9 +15,7 @@ class OneWayLinkModel:
     """The timing of one direction of a link. It takes the time as an argument, so it also works with a virtual clock.
 
     Args:
-        spec: Delay, jitter and bandwidth.
         outages: (start, end) of each outage, in seconds on the clock that is passed to `compute_arrival_time`.
-        rng: Source of the jitter.
     """
 
     def __init__(self, spec: OneWayLinkSpec, outages: Sequence[Window], rng: random.Random) -> None:

@@ -27,11 +27,12 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
 from types import TracebackType
+from typing import NamedTuple
 
 from typing_extensions import Self
 
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_netem.link_model import OneWayLinkModel, Window
+from loscar_netem.link_model import OneWayLinkModel
 from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_proto.rpc.address import format_address
 
@@ -42,6 +43,15 @@ _TIMER_RESOLUTION_S = 0.001
 
 _LINGER_RESET = struct.pack("ii", 1, 0)
 """SO_LINGER value that makes `close()` reset the connection."""
+
+
+class _ManualOutage(NamedTuple):
+    """An outage from `LinkProxy.start_outage`, with the directions that it affects."""
+
+    start_s: float
+    end_s: float
+    up: bool
+    down: bool
 
 
 async def _sleep_until(at_s: float) -> None:
@@ -75,7 +85,8 @@ class _Stream:
 
     def __init__(self, direction: OneWayLink, source: socket.socket, sink: socket.socket, opens_s: float) -> None:
         self._direction = direction
-        self._source, self._sink = source, sink
+        self._source = source
+        self._sink = sink
         self._last_arrival_s = opens_s
         self._opens_s = opens_s
         self._in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
@@ -86,6 +97,7 @@ class _Stream:
 
     def arrival_s(self, size: int) -> float:
         """Queue `size` bytes on the link now, and return their arrival time."""
+        # Jitter must not reorder the bytes of a connection.
         self._last_arrival_s = max(
             self._last_arrival_s, self._direction.model.compute_arrival_time(time.monotonic(), size)
         )
@@ -93,7 +105,8 @@ class _Stream:
 
     async def read_source(self) -> None:
         """Read from the source, as far as the link has capacity, until end of stream. Raises OSError on a reset."""
-        loop, direction = asyncio.get_running_loop(), self._direction
+        loop = asyncio.get_running_loop()
+        direction = self._direction
         await _sleep_until(self._opens_s)
         while True:
             while (capacity := direction.limit_bytes - self._buffered_bytes) < _PACKET_BYTES:
@@ -145,7 +158,7 @@ class LinkProxy:
         self._connection_tasks: set[asyncio.Task[None]] = set()
         self._resets: list[asyncio.TimerHandle] = []
         self._clock_start_s = 0.0
-        self._manual_outages: list[tuple[Window, bool, bool]] = []
+        self._manual_outages: list[_ManualOutage] = []
 
     @property
     def address(self) -> tuple[str, int]:
@@ -154,16 +167,6 @@ class LinkProxy:
             raise RuntimeError("the link has not been started")
         host, port = self._listener.getsockname()[:2]
         return host, port
-
-    @property
-    def bytes_up(self) -> int:
-        """Bytes delivered to the target so far."""
-        return self.up.forwarded_bytes
-
-    @property
-    def bytes_down(self) -> int:
-        """Bytes delivered to clients so far."""
-        return self.down.forwarded_bytes
 
     @property
     def connections(self) -> int:
@@ -209,8 +212,8 @@ class LinkProxy:
     def start_outage(self, duration_s: float, *, up: bool = True, down: bool = True) -> None:
         """Start an outage now, in addition to the scheduled ones. Bytes that are already in flight still arrive."""
         now_s = time.monotonic()
-        self._manual_outages = [cut for cut in self._manual_outages if cut[0][1] > now_s]
-        self._manual_outages.append(((now_s, now_s + duration_s), up, down))
+        self._manual_outages = [outage for outage in self._manual_outages if outage.end_s > now_s]
+        self._manual_outages.append(_ManualOutage(now_s, now_s + duration_s, up, down))
         self._set_outages()
 
     def set_conditions(self, spec: LinkSpec) -> None:
@@ -220,8 +223,8 @@ class LinkProxy:
     def _set_outages(self) -> None:
         start_s = self._clock_start_s
         windows = [(start_s + begin_s, start_s + begin_s + length_s) for begin_s, length_s in self.spec.outages]
-        self.up.model.set_outages(windows + [window for window, up, _ in self._manual_outages if up])
-        self.down.model.set_outages(windows + [window for window, _, down in self._manual_outages if down])
+        self.up.model.set_outages(windows + [(o.start_s, o.end_s) for o in self._manual_outages if o.up])
+        self.down.model.set_outages(windows + [(o.start_s, o.end_s) for o in self._manual_outages if o.down])
 
     def reset_connections(self) -> None:
         """Reset all open connections, at both ends. New connections are accepted."""
@@ -277,8 +280,8 @@ class LinkProxy:
 
     async def _serve_connection(self, sockets: list[socket.socket]) -> None:
         """Emulate the handshake, then forward until both ends close. Raises OSError if either end fails."""
-        now_s, (client,) = time.monotonic(), sockets
-        syn_s = self.up.model.compute_arrival_time(now_s, 0)
+        (client,) = sockets
+        syn_s = self.up.model.compute_arrival_time(time.monotonic(), 0)
         syn_ack_s = self.down.model.compute_arrival_time(syn_s, 0)
         ack_s = self.up.model.compute_arrival_time(syn_ack_s, 0)
         await _sleep_until(syn_s)
@@ -287,7 +290,7 @@ class LinkProxy:
         except OSError:
             await _sleep_until(syn_ack_s)
             raise
-        for sock in sockets:
+        for sock in sockets:  # Nagle's algorithm would add delays of its own.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         up, down = _Stream(self.up, client, target, syn_ack_s), _Stream(self.down, target, client, ack_s)
         # A job fails when one end disappears. Map each job to the stream that delays this news to the other end.
@@ -342,12 +345,12 @@ class LinkProxyGroup:
     @property
     def bytes_up(self) -> list[int]:
         """Bytes delivered to the target so far, per link."""
-        return [link.bytes_up for link in self.links]
+        return [link.up.forwarded_bytes for link in self.links]
 
     @property
     def bytes_down(self) -> list[int]:
         """Bytes delivered to the worker so far, per link."""
-        return [link.bytes_down for link in self.links]
+        return [link.down.forwarded_bytes for link in self.links]
 
     async def start(self) -> list[int]:
         """Start all links on free ports of 127.0.0.1 with a common outage clock, and return the ports in order."""

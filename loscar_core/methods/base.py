@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields
 from enum import Enum, EnumMeta
 from types import NoneType, UnionType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 from urllib.parse import quote, unquote
 
 from loscar_core.compression.codecs import Floats
@@ -54,6 +54,14 @@ class MergeInput:
     fully_included: bool = True
     fraction: float = 1.0
     progress: float = 0.0
+
+
+class MethodOption(NamedTuple):
+    """An option of a method: the name, type and default of its dataclass field."""
+
+    field: str
+    annotation: Any
+    default: Any
 
 
 @dataclass(frozen=True)
@@ -107,6 +115,7 @@ class Method:
     option_aliases: ClassVar[Mapping[str, str]] = {}
 
     def __init_subclass__(cls) -> None:
+        # A subclass may override `merge` with one that needs all coordinates at once.
         cls.elementwise = vars(cls).get("elementwise", False)
         if not cls.__module__.startswith(__package__):
             cls.name = f"{cls.__module__}:{cls.__qualname__}"
@@ -146,19 +155,19 @@ class Method:
         return self.fixed
 
     @classmethod
-    def options(cls) -> dict[str, tuple[str, type, Any]]:
-        """Return (field name, type, default) of each option, keyed by its name on the command line."""
+    def options(cls) -> dict[str, MethodOption]:
+        """Return the method's options, keyed by their names on the command line."""
         hints = typing.get_type_hints(cls)
         aliases = {field_name: alias for alias, field_name in cls.option_aliases.items()}
         return {
-            aliases.get(field.name, field.name): (field.name, hints[field.name], field.default)
+            aliases.get(field.name, field.name): MethodOption(field.name, hints[field.name], field.default)
             for field in fields(cls)
             if field.default is not MISSING and field.metadata.get("option", True)
         }
 
     def settings(self) -> dict[str, Any]:
         """Return the value of each option, keyed by its name on the command line."""
-        return {option_name: getattr(self, field) for option_name, (field, _, _) in self.options().items()}
+        return {name: getattr(self, option.field) for name, option in self.options().items()}
 
     def to_spec(self) -> str:
         """Return the method in the form that `--method` accepts, with all of its options."""
@@ -173,15 +182,15 @@ def parse_options(method_class: type[Method], text: str) -> Method:
     for assignment in filter(None, (p.strip() for p in text.split(","))):
         key, equals, value = assignment.partition("=")
         if not equals or key.strip() not in known_options:
-            options = ", ".join(f"{name}={_enum_value(default)}" for name, (_, _, default) in known_options.items())
+            options = ", ".join(f"{name}={_enum_value(known.default)}" for name, known in known_options.items())
             raise ConfigError(
                 f"method {method_class.name}: {assignment!r} is not one of its options: {options or 'it has none'}"
             )
-        field, type_, _ = known_options[key.strip()]
-        if field in arguments:
+        option = known_options[key.strip()]
+        if option.field in arguments:
             raise ConfigError(f"method {method_class.name}: {key.strip()} is given twice")
         try:
-            arguments[field] = _parse_value(type_, value.strip())
+            arguments[option.field] = _parse_value(option.annotation, value.strip())
         except ValueError as error:
             raise ConfigError(f"method {method_class.name}: {key.strip()} {error}, got {value.strip()!r}") from None
     return method_class(**arguments)

@@ -77,7 +77,7 @@ def rejoin_projection_factor(progress_dot_gain: float, gain_dot_gain: float) -> 
         progress_dot_gain: ⟨u, g⟩.
         gain_dot_gain: ⟨g, g⟩.
     """
-    if not gain_dot_gain > 0:
+    if not gain_dot_gain > 0:  # Also true for NaN.
         return 0.0
     return min(1.0, max(0.0, progress_dot_gain / gain_dot_gain))
 
@@ -86,7 +86,6 @@ def merge(kind: MergeKind, anchor: Floats, new_anchor: Floats, sent: Floats | No
     """Return the delay-corrected or the overwriting merge for one round. All arrays are float32 of shape (K,).
 
     Args:
-        kind: The merge to compute.
         anchor: The global model before the round.
         new_anchor: The global model after the round. Its memory is reused for the result.
         sent: This worker's contribution, with zeros where the aggregate does not contain it; None if it contains none.

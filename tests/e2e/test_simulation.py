@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from loscar.round_record import RoundRecord
 from loscar.tasks import ArrayDataset, load_task
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
@@ -20,7 +19,7 @@ from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.simulator.cpu import CpuCosts
-from loscar_lab.simulator.result import WorkerChurn
+from loscar_lab.simulator.result import SimulatedMerge, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
 from loscar_netem.link_spec import parse_links
 
@@ -109,9 +108,9 @@ def test_straggler_rounds_are_excluded_from_evaluation(monkeypatch: pytest.Monke
     last: dict[int, str] = {}
     merged, exposed = set(), set()
 
-    def on_merge(index: int, record: RoundRecord, *_: int) -> None:
-        last[index] = record.kind
-        merged.add((index, record.kind))
+    def on_merge(merge: SimulatedMerge) -> None:
+        last[merge.worker] = merge.record.kind
+        merged.add((merge.worker, merge.record.kind))
 
     monkeypatch.setattr(Simulation, "_collect_model", lambda _, index, __: exposed.add((index, last[index])))
     Simulation(plan, on_merge=on_merge).run()

@@ -23,7 +23,7 @@ from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.result import WorkerChurn
+from loscar_lab.simulator.result import SimulatedMerge, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_netem.link_spec import parse_links
 
@@ -40,7 +40,7 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     seen: dict[object, list[float]] = defaultdict(list)
     spread: list[float] = []
 
-    def on_merge(index: int, *_: object) -> None:
+    def on_merge(merge: SimulatedMerge) -> None:
         sessions = [
             w.session for w in simulation._workers if w.alive and w.session.has_joined and not w.session.finished
         ]

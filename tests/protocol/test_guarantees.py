@@ -23,7 +23,6 @@ from unstable_links import UnstableLinks
 from loscar._runner.trainer import Trainer
 from loscar._sync import communicator, model_sync
 from loscar._sync.communicator import Communicator
-from loscar.round_record import RoundRecord
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli import options
 from loscar_cli.main import build_parser
@@ -41,6 +40,7 @@ from loscar_core.worker import state_machine
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule
 from loscar_lab.commands.simulate import simulation_plan
+from loscar_lab.simulator.result import SimulatedMerge
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 
 Patch = pytest.MonkeyPatch
@@ -68,9 +68,9 @@ def simulate(*plan: Any) -> tuple[SimulationResult, float]:
     """Run a simulation. Return its result and the seconds that workers waited in training rounds."""
     waited_s = 0.0
 
-    def merged(_: int, record: RoundRecord, *__: int) -> None:
+    def merged(merge: SimulatedMerge) -> None:
         nonlocal waited_s
-        waited_s += record.waited_s if record.kind == "train" else 0.0
+        waited_s += merge.record.waited_s if merge.record.kind == "train" else 0.0
 
     return Simulation(make_plan(*plan), on_merge=merged).run(), waited_s
 
@@ -103,7 +103,7 @@ def worker_outage_does_not_stall_rounds(seed: int) -> None:
     """The last worker is unreachable from second 10 to 25, without its connection closing."""
     merged: list[list[float]] = [[], [], []]
     plan = make_plan(seed, 3, "30s", "1", f"{LINK};{LINK};{LINK},outage=15s@10s")
-    Simulation(plan, on_merge=lambda worker, record, *_: merged[worker].append(record.merged_s)).run()
+    Simulation(plan, on_merge=lambda merge: merged[merge.worker].append(merge.record.merged_s)).run()
     assert len([at for at in merged[0] if 12 < at < 24]) > 12, "rounds waited for the unreachable worker"
     assert len([at for at in merged[2] if at > 26]) > 4, "the worker did not rejoin"
 

@@ -19,7 +19,7 @@ from loscar_cli.launch.processes import ChildProcess, ChildProcesses
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
 from loscar_cli.options import to_settings
-from loscar_cli.run_dir.reader import read_json_lines
+from loscar_cli.run_dir.reader import load_options, read_json_lines
 from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.saved_model import evaluate_model
 from loscar_cli.run_dir.summary import build_summary, format_test_result
@@ -58,8 +58,6 @@ class LocalRunConfig:
     """The validated options of `loscar run`.
 
     Attributes:
-        args: Parsed command line.
-        config: Configuration of the run.
         server: Contents of the server's configuration file.
         workers: Options of each worker, without the server's address and output paths.
         links: Emulated link of each worker, or None to connect the workers directly.
@@ -77,20 +75,14 @@ class LocalRunConfig:
 
     @property
     def worker_names(self) -> list[str]:
-        """The workers' names, by slot."""
         return [f"w{i}" for i in range(len(self.workers))]
 
 
 class ShutdownRequest:
     """Tracks the user's termination signals: the first requests a graceful stop, and a repeated one forces it.
 
-    Args:
-        on_first: Called for the first signal.
-        on_forced: Called when the stop is forced.
-
     Attributes:
         requested: Whether any signal has arrived.
-        forced: Set when the stop is forced.
         loop: Event loop on which to call the callbacks while child processes exist, otherwise None.
     """
 
@@ -184,7 +176,7 @@ class LocalRun:
         self._workers: list[ChildProcess] = []
         self._evaluator: ChildProcess | None = None
         self._reported_exits: set[str] = set()
-        self._link_farm: LinkProxyGroup | None = None
+        self._links: LinkProxyGroup | None = None
         self._last_status: RunStatus | None = None
 
     async def run(self) -> dict[str, Any]:
@@ -217,7 +209,7 @@ class LocalRun:
                 self._last_status,
                 self._run_dir,
                 task=plan.workers[0].task,
-                farm=self._link_farm,
+                links=self._links,
                 target_loss=plan.target_loss,
                 seconds_to_target=self.recorder.seconds_to_target,
             )
@@ -225,8 +217,8 @@ class LocalRun:
             raise await self._diagnose_connect_error(error) from None
         finally:
             await self._children.stop_all()
-            if self._link_farm is not None:
-                await self._link_farm.close()
+            if self._links is not None:
+                await self._links.close()
             self.shutdown.loop = None
 
     def _announce_shutdown(self) -> None:
@@ -241,6 +233,7 @@ class LocalRun:
     # --- Startup ---
 
     async def _start_server(self) -> str:
+        # The server must outlive the run until the final model is fetched; `stop_all` ends it earlier.
         settings = {**self._plan.server, "listen": "127.0.0.1:0", "linger": "10m", "json": True}
         if self._plan.args.dashboard is not None:
             settings["dashboard"] = self._plan.args.dashboard
@@ -257,15 +250,15 @@ class LocalRun:
         self.shutdown.raise_if_forced()
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(server.process.wait(), EXIT_TIMEOUT_S)
-        raise _child_error(f"the server did not start: {server.last_error()}", server.returncode)
+        raise _child_error(f"the server did not start: {server.last_error()}", server.process.returncode)
 
     async def _start_links(self, address: str) -> list[str]:
         """Start the link emulator if the plan has links, and return the address that each worker connects to."""
         if self._plan.links is None:
             return [address] * len(self._plan.workers)
         host, port = parse_address(address, "server")
-        self._link_farm = LinkProxyGroup(host, port, self._plan.links, seed=self._plan.config.seed)
-        return [f"127.0.0.1:{p}" for p in await self._link_farm.start()]
+        self._links = LinkProxyGroup(host, port, self._plan.links, seed=self._plan.config.seed)
+        return [f"127.0.0.1:{p}" for p in await self._links.start()]
 
     async def _start_workers(self, targets: list[str]) -> None:
         run_dir = self._run_dir
@@ -296,7 +289,7 @@ class LocalRun:
         while True:
             self._check_server()
             # Check the processes before the status. If workers exited because the run finished, the status shows it.
-            exited = [child for child in self._workers if child.returncode is not None]
+            exited = [child for child in self._workers if child.process.returncode is not None]
             status = await client.status()
             finished = status.phase == "finished"
             if finished and self._last_status is not None:
@@ -325,7 +318,7 @@ class LocalRun:
         """Return the cause of a failed call to the server: a forced stop, the server's exit, or else `error` itself."""
         if self._server is not None:
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._server.wait(), EXIT_TIMEOUT_S)
+                await asyncio.wait_for(self._server.process.wait(), EXIT_TIMEOUT_S)
             try:
                 self._check_server()
             except LoscarError as cause:
@@ -336,7 +329,7 @@ class LocalRun:
         """Raise an error if the server process has exited or the user has forced a stop."""
         assert self._server is not None
         self.shutdown.raise_if_forced()
-        if self._server.returncode is not None:
+        if self._server.process.returncode is not None:
             raise WorkerFailedError(_describe_exit(self._server))
 
     def _check_workers(self, exited: list[ChildProcess], *, started: bool) -> None:
@@ -347,14 +340,15 @@ class LocalRun:
             self._reported_exits.add(child.name)
             if not started:
                 # The server would wait forever for this worker to join.
-                raise _child_error(_describe_exit(child), child.returncode)
-            if child.returncode:
+                raise _child_error(_describe_exit(child), child.process.returncode)
+            if child.process.returncode:
                 self._progress.print(_describe_exit(child))
-        if self._evaluator is not None and self._evaluator.returncode and "evaluator" not in self._reported_exits:
-            self._reported_exits.add("evaluator")
-            self._progress.print(_describe_exit(self._evaluator))
+        evaluator = self._evaluator
+        if evaluator is not None and evaluator.process.returncode and evaluator.name not in self._reported_exits:
+            self._reported_exits.add(evaluator.name)
+            self._progress.print(_describe_exit(evaluator))
         if len(exited) == len(self._workers):
-            exit_codes = {child.returncode for child in exited}
+            exit_codes = {child.process.returncode for child in exited}
             # If all workers failed with the same exit code, this command returns that code too.
             raise _child_error(
                 f"no worker is left: {_describe_exit(exited[-1])}", exit_codes.pop() if len(exit_codes) == 1 else None
@@ -384,19 +378,20 @@ class LocalRun:
 
     async def _wait_for_workers(self) -> None:
         """Wait up to `RUN_FINISH_TIMEOUT_S` for the workers to write their results and exit."""
-        waits = [asyncio.create_task(c.wait()) for c in self._workers if c.returncode is None]
+        waits = [asyncio.create_task(c.process.wait()) for c in self._workers if c.process.returncode is None]
         if waits:
             await asyncio.wait(waits, timeout=RUN_FINISH_TIMEOUT_S)
 
 
 def _describe_exit(child: ChildProcess) -> str:
-    status = child.returncode or 0
+    status = child.process.returncode or 0
     outcome = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
     return f"{child.name} {outcome}: {child.last_error()}"
 
 
 def _child_error(text: str, status: int | None) -> LoscarError:
     """Return an error whose exit code is the failed child's `status`, or WorkerFailedError if there is none."""
+    # Subclasses share their base class's code. The reversed order lets the base class win.
     error_types = {cls.exit_code: cls for cls in reversed(all_errors()) if cls.exit_code != LoscarError.exit_code}
     return error_types.get(status or 0, WorkerFailedError)(text)
 
@@ -414,7 +409,7 @@ def execute_run(plan: LocalRunConfig) -> dict[str, Any]:
     run_dir.write_options(args)
     progress = StatusDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout))
     trackers = open_trackers(args.report_to or (), run_dir.path, run_dir.path.resolve().name)
-    trackers.settings(run_dir.options())
+    trackers.settings(load_options(run_dir.path))
     run = LocalRun(plan, run_dir, progress, trackers)
 
     async def run_with_progress() -> dict[str, Any]:

@@ -36,13 +36,6 @@ class ChildProcess:
     process: asyncio.subprocess.Process
     log: Path
 
-    @property
-    def returncode(self) -> int | None:
-        return self.process.returncode
-
-    async def wait(self) -> None:
-        await self.process.wait()
-
     def last_error(self) -> str:
         """Return the last error message in the child's log, or the log's last line if it has no error message."""
         with contextlib.suppress(OSError):
@@ -73,6 +66,7 @@ class ChildProcesses:
         log.parent.mkdir(parents=True, exist_ok=True)
         config = log.with_suffix(".toml")
         write_atomic(config, tomli_w.dumps(settings))
+        # The children share this machine's cores, so each gets one compute thread by default.
         environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
         environment[FORMAT_ENV_VAR] = "text"  # `last_error` parses the text format.
         with log.open("ab") as file:
@@ -89,14 +83,13 @@ class ChildProcesses:
         return child
 
     def rotate_logs(self) -> None:
-        """Rotate the logs that have grown too large."""
         for child in self.all:
             with contextlib.suppress(OSError):  # A full disk must not end the run.
                 rotate_if_large(child.log)
 
     async def stop_all(self) -> None:
         """Terminate all running children, and kill those that have not exited after `TERMINATE_TIMEOUT_S`."""
-        running = [child for child in self.all if child.returncode is None]
+        running = [child for child in self.all if child.process.returncode is None]
         for child in running:
             with contextlib.suppress(ProcessLookupError):
                 child.process.terminate()
@@ -109,9 +102,8 @@ class ChildProcesses:
             await asyncio.wait(pending)
 
     def kill_all(self) -> None:
-        """Kill all running children."""
         for child in self.all:
-            if child.returncode is None:
+            if child.process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
                     child.process.kill()
 

@@ -37,20 +37,17 @@ def build_summary(
     run_dir: RunDirectory,
     *,
     task: str | None = None,
-    farm: LinkProxyGroup | None = None,
+    links: LinkProxyGroup | None = None,
     target_loss: float | None = None,
     seconds_to_target: float | None = None,
 ) -> dict[str, Any]:
     """Return the contents of summary.json (see schemas/summary.schema.json), with null for loss and accuracy.
 
     Args:
-        config: Configuration of the run.
         names: Names of the workers, ordered by slot.
         last_status: Status of the server at the end of the run.
         run_dir: Directory with the workers' results and round logs.
-        task: Name of the task, if known.
-        farm: Link emulator that counted the bytes on the wire, if any.
-        target_loss: Test loss at which the run was to stop, if any.
+        links: Link emulator that counted the bytes on the wire, if any.
         seconds_to_target: Run time at which the target loss was reached, if it was.
     """
     workers = [_worker_result(run_dir, name, last_status) for name in names]
@@ -72,8 +69,8 @@ def build_summary(
         "seconds_to_target": seconds_to_target,
         "bytes_up": [w["bytes_up"] for w in workers],
         "bytes_down": [w["bytes_down"] for w in workers],
-        "bytes_wire_up": farm.bytes_up if farm else None,
-        "bytes_wire_down": farm.bytes_down if farm else None,
+        "bytes_wire_up": links.bytes_up if links else None,
+        "bytes_wire_down": links.bytes_down if links else None,
         "step_seconds_median": [w["step_seconds_median"] for w in workers],
         "idle_fraction": [w["idle_fraction"] for w in workers],
         "contributions": {key: sum(w["contributions"][key] for w in workers) for key in CONTRIBUTION_COUNTS},

@@ -15,7 +15,6 @@ import tomli_w
 from loscar_cli.options import DefaultOptionValue
 from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.strict_json import dumps
-from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, ResourceError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
@@ -52,6 +51,11 @@ class RunDirectory:
     def __init__(self, path: Path | None, *, resume: bool = False) -> None:
         try:
             self.path = path if path is not None else _create_timestamped_dir()
+            self.config = self.path / "config.toml"
+            self.metrics = self.path / "metrics.jsonl"
+            self.evaluations = self.path / "evaluations.jsonl"
+            self.model = self.path / "model.safetensors"
+            self.summary = self.path / "summary.json"
             self.path.mkdir(parents=True, exist_ok=True)
             if self.summary.exists() or (self.config.exists() and not resume):
                 raise ConfigError(f"--output {self.path} already contains a run: choose another directory")
@@ -64,26 +68,6 @@ class RunDirectory:
     def is_complete(path: Path) -> bool:
         """Return whether the directory at `path` contains a finished run."""
         return (path / "summary.json").exists()
-
-    @property
-    def config(self) -> Path:
-        return self.path / "config.toml"
-
-    @property
-    def metrics(self) -> Path:
-        return self.path / "metrics.jsonl"
-
-    @property
-    def model(self) -> Path:
-        return self.path / "model.safetensors"
-
-    @property
-    def summary(self) -> Path:
-        return self.path / "summary.json"
-
-    @property
-    def evaluations(self) -> Path:
-        return self.path / "evaluations.jsonl"
 
     def log(self, name: str) -> Path:
         return self.path / "logs" / f"{name}.log"
@@ -116,10 +100,6 @@ class RunDirectory:
         with _wrap_write_error(self.config):
             write_atomic(self.config, tomli_w.dumps(settings))
 
-    def options(self) -> dict[str, Any]:
-        """Return the options stored in config.toml."""
-        return tomllib.loads(self.config.read_text(encoding="utf-8"))
-
     def append_evaluation(self, line: dict[str, Any]) -> None:
         with _wrap_write_error(self.evaluations):
             append_to_series(self.evaluations, json.dumps(line) + "\n", "elapsed_s")
@@ -129,14 +109,12 @@ class RunDirectory:
             write_atomic(self.summary, dumps(summary, indent=2) + "\n")
 
     def append_metrics(self, status: RunStatus) -> None:
-        """Append the server's status to metrics.jsonl as one line."""
         with _wrap_write_error(self.metrics):
             append_to_series(self.metrics, to_json(status) + "\n", "elapsed_s")
 
 
 @contextlib.contextmanager
 def _wrap_write_error(path: Path) -> Iterator[None]:
-    """Convert an OSError in the block to a ResourceError that names `path`."""
     try:
         yield
     except OSError as error:
@@ -175,6 +153,7 @@ def valley_width(distances: Sequence[tuple[int, float]]) -> dict[str, float]:
         distances: (round, distance) of each merge. If it is empty, so is the result.
     """
     last = max((round_ for round_, _ in distances), default=0)
+    # The workers start at one point, so the early rounds understate the width.
     late = [distance for round_, distance in distances if round_ > 0.8 * last]
     return {"valley_width": sum(late) / len(late)} if late else {}
 

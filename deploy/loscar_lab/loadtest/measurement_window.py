@@ -29,7 +29,6 @@ class MeasurementWindow:
     Args:
         target_rounds: Number of rounds to measure.
         limit_s: Acceptable duration of a round, which may be infinite.
-        read_counters: Returns the current counters.
 
     Attributes:
         rounds: Number of rounds measured so far.

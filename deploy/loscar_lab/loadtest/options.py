@@ -1,4 +1,4 @@
-"""The options of `loscar loadtest`, in a separate module so that `--help` works without the extra `loscar[lab]`."""
+"""The options of `loscar loadtest`, in a separate module so that `--help` does not import gRPC."""
 
 from __future__ import annotations
 

@@ -91,7 +91,8 @@ class SyntheticWorker:
         name = f"load-{os.getpid()}-{index}"
         self._engine = WorkerStateMachine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS)
         self._engine.anchor = Anchor(test.zeros, NO_BUFFERS, digest=test.digest)
-        self._open_round = (0, 0.0)
+        self._open_round = 0
+        self._opened_s = 0.0
         self._connection: Connection | None = None
         self._pending_contribution: asyncio.Handle | None = None
         self._pool = ArrayPool()
@@ -120,14 +121,15 @@ class SyntheticWorker:
     def _on_effect(self, effect: WorkerEffect) -> None:
         match effect:
             case RoundOpened():
-                self._open_round = effect.plan.round, time.perf_counter()
+                self._open_round = effect.plan.round
+                self._opened_s = time.perf_counter()
                 if not effect.contributed:
                     self._pending_contribution = asyncio.get_running_loop().call_soon(self._contribute, effect)
             case AggregateUpdate(new_anchor=aggregate) if aggregate.any():
                 raise WorkerFailedError("another worker trains in this run: a load test needs its own run")
             case AggregateUpdate(plan=plan):
-                if plan.round == self._open_round[0]:
-                    self._test.record_round(self, plan.round, time.perf_counter() - self._open_round[1])
+                if plan.round == self._open_round:
+                    self._test.record_round(self, plan.round, time.perf_counter() - self._opened_s)
             case RunEnded():
                 self._test.done_event.set()
             case _:
@@ -153,8 +155,6 @@ class LoadTest:
     """Runs one load test.
 
     Args:
-        options: Number of workers, model size, link and number of rounds.
-        security: Token and certificates for the server.
         limit_s: Acceptable duration of a round. The test ends early if the rounds are clearly slower.
 
     Attributes:
@@ -247,7 +247,7 @@ class LoadTest:
             children, "loscar_lab.loadtest.link_emulator_process", settings, directory / "links.log"
         )
         targets = [format_address("127.0.0.1", port) for port in ports]
-        if isinstance(address, JoinUrl):
+        if isinstance(address, JoinUrl):  # The certificate and the token also apply behind the links.
             return [JoinUrl(target, address.fingerprint, address.token) for target in targets]
         return targets
 

@@ -35,18 +35,13 @@ with loscar.join("{address}", model) as session:
 
 @dataclass(frozen=True, slots=True)
 class CommandOptions:
-    """Command-line values that are copied into the printed commands.
-
-    Attributes:
-        server: Address of the server, as HOST:PORT.
-        task, step_time, link, slowdown: Values of the options of the same names.
-    """
+    """The unparsed values of the options that are copied into the printed commands."""
 
     server: str
     task: str
     step_time: str
     link: str
-    slowdown: str | None
+    slowdown: str
 
 
 def round_timeout_s(plan: RunEstimate) -> float | None:
@@ -76,7 +71,7 @@ def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[s
     worker = ["loscar", "worker", *connect, "--task", command_options.task, "--num-partitions", count]
     slots = [[*worker, "--name", f"w{i}", "--slot", str(i)] for i in range(plan.scenario.workers)]
     local_run = ["loscar", "run", "--task", command_options.task, "--workers", count, "--link", command_options.link]
-    local_run += ["--step-time", command_options.step_time, "--slowdown", command_options.slowdown or "1", *options]
+    local_run += ["--step-time", command_options.step_time, "--slowdown", command_options.slowdown, *options]
     return {
         "server": shlex.join(server),
         "workers": [shlex.join(w) for w in slots],
@@ -88,14 +83,15 @@ def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[s
 def plan_to_json(plan: RunEstimate, command_options: CommandOptions) -> dict[str, Any]:
     """Return the estimate as a dictionary. Times are in seconds and sizes in bytes. Lists are per worker."""
     scenario = plan.scenario
+    speedup_low, speedup_high = plan.speedup
     profiles = plan.profiles_by_slot
     server_in, server_out = plan.server_bytes_per_day
     worker_memory, server_memory = plan.memory()
     return {
         "params": scenario.num_parameters,
         "workers": scenario.workers,
-        "speedup_low": plan.speedup[0],
-        "speedup_high": plan.speedup[1],
+        "speedup_low": speedup_low,
+        "speedup_high": speedup_high,
         "coordinates": plan.coordinates,
         "density": plan.coordinates / scenario.num_parameters,
         "wire_dtype": plan.wire_dtype.value,
@@ -115,8 +111,8 @@ def plan_to_json(plan: RunEstimate, command_options: CommandOptions) -> dict[str
         "round_wire_bytes_up": max(c.wire_up for c in plan.synchronous_profiles),
         "round_wire_bytes_down": max(c.wire_down for c in plan.synchronous_profiles),
         "worker_payload_bytes_per_day": plan.payload * DAY_S / plan.round_s,
-        "worker_bytes_up_per_day": [c.bytes_per_day[0] for c in profiles],
-        "worker_bytes_down_per_day": [c.bytes_per_day[1] for c in profiles],
+        "worker_bytes_up_per_day": [c.bytes_per_day.up for c in profiles],
+        "worker_bytes_down_per_day": [c.bytes_per_day.down for c in profiles],
         "server_bytes_in_per_day": server_in,
         "server_bytes_out_per_day": server_out,
         "worker_memory_bytes": worker_memory,

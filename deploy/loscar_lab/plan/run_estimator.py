@@ -9,13 +9,12 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from statistics import fmean
-from typing import cast
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
 
 from loscar._sync.communicator import MAX_UNMERGED_MODEL_FRACTION
-from loscar.round_record import RoundRecord
 from loscar.tasks.base import ArrayDataset, Batch, Task
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError
@@ -26,14 +25,27 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
-from loscar_lab.simulator.result import SimulationPlan, SimulationResult
+from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan, SimulationResult
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.speedup import expected_speedup
 from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
 
+
+class Traffic(NamedTuple):
+    """Bytes from workers to the server, and from the server to workers."""
+
+    up: float
+    down: float
+
+
+class PeakMemory(NamedTuple):
+    worker_bytes: int
+    server_bytes: int
+
+
 DAY_S = 86_400.0
 
-HEARTBEAT_BYTES_PER_DAY = 101 * DAY_S / 2, 29 * DAY_S / 2
+HEARTBEAT_BYTES_PER_DAY = Traffic(up=101 * DAY_S / 2, down=29 * DAY_S / 2)
 """Bytes per day of one worker's heartbeats, and of the server's replies."""
 
 TUNING_ROUNDS = 300
@@ -63,10 +75,8 @@ class ClusterScenario:
 
     Attributes:
         num_parameters: Number of trainable parameters of the model.
-        groups: The workers.
         config: The settings that the user has fixed.
         server_link: The server's own link, or None if it is unlimited. The links in `groups` already include it.
-        cpu_costs: CPU time per averaged value on the workers and on the server.
     """
 
     num_parameters: int
@@ -123,10 +133,11 @@ class RoundProfile:
     is_straggler: bool = False
 
     @property
-    def bytes_per_day(self) -> tuple[float, float]:
+    def bytes_per_day(self) -> Traffic:
         """Bytes that one worker sends and receives on its link per day, including heartbeats."""
         rounds = DAY_S / self.round_s
-        return rounds * self.wire_up + HEARTBEAT_BYTES_PER_DAY[0], rounds * self.wire_down + HEARTBEAT_BYTES_PER_DAY[1]
+        heartbeats = HEARTBEAT_BYTES_PER_DAY
+        return Traffic(rounds * self.wire_up + heartbeats.up, rounds * self.wire_down + heartbeats.down)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +146,6 @@ class RunEstimate:
 
     Attributes:
         coordinates: Number of coordinates that a round sends.
-        wire_dtype: Dtype of the values on the wire.
         sync_interval_s: Seconds from the opening of a round until the workers send their updates.
         round_s: Seconds between two rounds.
         flight_s: Seconds from an upload until its average arrives, for the slowest synchronous group.
@@ -201,12 +211,12 @@ class RunEstimate:
         return [c for c, group in zip(self.profiles, self.scenario.groups, strict=True) for _ in range(group.count)]
 
     @property
-    def server_bytes_per_day(self) -> tuple[float, float]:
+    def server_bytes_per_day(self) -> Traffic:
         """Bytes that the server receives and sends on its link per day."""
         traffic = [profile.bytes_per_day for profile in self.profiles_by_slot]
-        return sum(up for up, _ in traffic), sum(down for _, down in traffic)
+        return Traffic(sum(worker.up for worker in traffic), sum(worker.down for worker in traffic))
 
-    def memory(self) -> tuple[int, int]:
+    def memory(self) -> PeakMemory:
         """Estimate the peak memory in bytes of a worker and of the server, excluding model, optimizer and libraries.
 
         A worker holds a copy of the global model, the indices, values and payloads of a few rounds, and the averages
@@ -235,7 +245,7 @@ class RunEstimate:
             + selection_bytes
         )
         replicas = min(self.num_stragglers, policy.max_stragglers_in_memory)  # The others are on disk.
-        return worker, server + 4 * k * self.scenario.workers + 4 * d * replicas
+        return PeakMemory(worker, server + 4 * k * self.scenario.workers + 4 * d * replicas)
 
 
 class _ProxyTask(Task):
@@ -259,14 +269,10 @@ class _ProxyTask(Task):
         return cast(Tensor, model.vector).sum()
 
 
-Merges = list[list[tuple[RoundRecord, int, int]]]
-"""For each worker, the record of every merge with the total bytes sent and received on its link until then."""
-
-
 def _simulate(
     scenario: ClusterScenario, groups: tuple[WorkerGroup, ...], config: RunConfig, *, identical_models: bool
-) -> tuple[SimulationResult, Merges]:
-    """Simulate a run with one worker for each of `groups`, using a small model whose costs are scaled up to match."""
+) -> tuple[SimulationResult, list[list[SimulatedMerge]]]:
+    """Simulate one worker for each of `groups`, and return the result and each worker's merges."""
     size = scenario.num_parameters
     # The server handles the contributions of all workers, not only of those that are simulated.
     server_ns = scenario.cpu_costs.server_ns_per_contribution * scenario.workers / len(groups)
@@ -294,13 +300,14 @@ def _simulate(
         len(groups),
         tuple(LinkSpec(without_jitter(group.link.up), without_jitter(group.link.down)) for group in groups),
         tuple(group.step_s for group in groups),
+        # A round may take longer than any default timeout; `round_timeout_s` advises on that afterwards.
         limits=ServerLimits(min_workers=len(groups), worker_timeout_s=1e12, round_timeout_s=1e12, sizes=sizes),
         max_virtual_s=1e12,
         payload_scale=size / proxy_size,
         cpu_costs=replace(scenario.cpu_costs, server_ns_per_contribution=server_ns),
     )
-    merges: Merges = [[] for _ in groups]
-    return Simulation(plan, on_merge=lambda worker, *merge: merges[worker].append(merge)).run(), merges
+    merges: list[list[SimulatedMerge]] = [[] for _ in groups]
+    return Simulation(plan, on_merge=lambda merge: merges[merge.worker].append(merge)).run(), merges
 
 
 def estimate_run(scenario: ClusterScenario) -> RunEstimate:
@@ -319,7 +326,7 @@ def estimate_run(scenario: ClusterScenario) -> RunEstimate:
         profile = _measure_profile(group, merged)
         profiles.append(profile)
         if not profile.is_straggler:
-            records = [record for record, *_ in merged[-MEASURED_ROUNDS // 2 :]]
+            records = [merge.record for merge in merged[-MEASURED_ROUNDS // 2 :]]
             since_snapshot_s = fmean(record.received_s - (record.snapshot_s or 0.0) for record in records)
             # With an automatic schedule, a snapshot is taken early and then waits for its round to open.
             flights_s.append(
@@ -337,21 +344,23 @@ def estimate_run(scenario: ClusterScenario) -> RunEstimate:
     )
 
 
-def _measure_profile(group: WorkerGroup, merges: list[tuple[RoundRecord, int, int]]) -> RoundProfile:
+def _measure_profile(group: WorkerGroup, merges: list[SimulatedMerge]) -> RoundProfile:
     """Return the mean timing and traffic of a simulated worker's last rounds."""
     window = min(MEASURED_ROUNDS // 2, len(merges) - 1)
-    records = [record for record, *_ in merges[-window:]]
+    records = [merge.record for merge in merges[-window:]]
     last_aggregate_s = records[-1].received_s
-    round_s = max(1e-9, (last_aggregate_s - merges[-window - 1][0].received_s) / window)
+    round_s = max(1e-9, (last_aggregate_s - merges[-window - 1].record.received_s) / window)
     # Steps and bytes are counted at merges. A slow worker merges many rounds at once, and the last ones after the end.
-    during_run = [merge for merge in merges if merge[0].merged_s <= last_aggregate_s] or merges
-    last, last_up, last_down = during_run[-1]
-    earlier = [merge for merge in during_run[:-window] if merge[0].merged_s < last.merged_s]
-    first, first_up, first_down = earlier[-1] if earlier else (replace(last, steps=0, merged_s=0.0), 0, 0)
-    num_rounds = max(1e-9, last.merged_s - first.merged_s) / round_s
-    up, down = (last_up - first_up) / num_rounds, (last_down - first_down) / num_rounds
+    during_run = [merge for merge in merges if merge.record.merged_s <= last_aggregate_s] or merges
+    last = during_run[-1]
+    earlier = [merge for merge in during_run[:-window] if merge.record.merged_s < last.record.merged_s]
+    run_start = replace(last, record=replace(last.record, steps=0, merged_s=0.0), wire_up=0, wire_down=0)
+    first = earlier[-1] if earlier else run_start
+    num_rounds = max(1e-9, last.record.merged_s - first.record.merged_s) / round_s
+    up = (last.wire_up - first.wire_up) / num_rounds
+    down = (last.wire_down - first.wire_down) / num_rounds
     return RoundProfile(
-        steps=(last.steps - first.steps) / num_rounds,
+        steps=(last.record.steps - first.record.steps) / num_rounds,
         overlap_steps=fmean(record.overlap_steps for record in records),
         idle_fraction=fmean(record.waited_s for record in records) / round_s,
         wire_up=up,
@@ -369,9 +378,10 @@ def _transfer_seconds(size: float, direction: OneWayLinkSpec) -> float:
 
 def _start_and_final_seconds(scenario: ClusterScenario) -> tuple[float, float]:
     """Return the seconds until all workers have the initial model, and the total seconds of the final rounds."""
+    # With a single simulated worker, nobody would download the initial model.
     groups = scenario.groups if len(scenario.groups) > 1 else scenario.groups * 2
     wire_dtype = scenario.config.wire_dtype or WireDtype.INT8
     config = RunConfig(rounds=1, local_steps=1, selection=SelectionKind.ALL, wire_dtype=wire_dtype)
     result, merges = _simulate(scenario, groups, config, identical_models=False)
-    finals = [[record for record, *_ in merged if record.kind == "final"] for merged in merges]
+    finals = [[merge.record for merge in merged if merge.record.kind == "final"] for merged in merges]
     return result.started_s, max(records[-1].merged_s - (records[0].snapshot_s or 0.0) for records in finals)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -18,12 +19,16 @@ from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.simulator.worker_state import SimulatedWorker
 
 
+class _WaitingCall(NamedTuple):
+    worker: SimulatedWorker
+    peer: int
+    started_s: float
+
+
 class SimulatedAllReduce:
     """Averages the workers' MixVR vectors with the server's `AllReducer`, over the simulated links.
 
     Args:
-        events: The simulation's event queue.
-        server: The server's state machine.
         on_done: Called with a worker when its all-reduce has ended, successfully or not.
     """
 
@@ -34,7 +39,7 @@ class SimulatedAllReduce:
         self._server = server
         self._on_done = on_done
         self._reducer = AllReducer(server, sys.maxsize)
-        self._waiting: list[tuple[SimulatedWorker, int, float]] = []  # (worker, peer, start time of the call)
+        self._waiting: list[_WaitingCall] = []
 
     def start(self, worker: SimulatedWorker, vector: Tensor) -> None:
         """Send the worker's float32 vector to the server. The worker does not train until `on_done` is called."""
@@ -53,7 +58,7 @@ class SimulatedAllReduce:
         for worker, peer, started_s in self._waiting:
             reply = self._reducer.next_chunk(peer, sys.maxsize)
             if reply is None and peer in self._server.members.by_peer:
-                still_waiting.append((worker, peer, started_s))
+                still_waiting.append(_WaitingCall(worker, peer, started_s))
             elif reply is None or reply.error:  # The worker was disconnected, or called too late.
                 self._events.call_at(now, partial(self._finish, worker, None, started_s))
             else:
@@ -72,7 +77,7 @@ class SimulatedAllReduce:
             0, label, vector.numel(), "float32", ALL_REDUCE_TIMEOUT_S, values=vector.numpy().tobytes()
         )
         self._reducer.on_chunk(member, chunk, self._events.now)
-        self._waiting.append((worker, member.peer, started_s))
+        self._waiting.append(_WaitingCall(worker, member.peer, started_s))
         self.poll()
 
     def _finish(self, worker: SimulatedWorker, mean: Tensor | None, started_s: float) -> None:

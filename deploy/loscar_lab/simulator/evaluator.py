@@ -18,7 +18,7 @@ class Evaluator:
 
     def __init__(self, task: Task, seed: int) -> None:
         self.model = task.make_model(seed)
-        self.flat_model = FlatModel(self.model)
+        self._flat_model = FlatModel(self.model)
         self._task = task
         self._vectors_by_round: dict[int, dict[int, Floats]] = {}
 
@@ -32,13 +32,14 @@ class Evaluator:
         vectors[index] = vector
         if len(vectors) < num_expected:
             return None
+        # Drop earlier rounds too: a worker that died will never complete them.
         self._vectors_by_round = {later: v for later, v in self._vectors_by_round.items() if later > round_}
         mean = np.mean([v.astype(np.float64) for v in vectors.values()], axis=0).astype(np.float32)
-        num_parameters = self.flat_model.layout.num_parameters
+        num_parameters = self._flat_model.layout.num_parameters
         return self.evaluate(mean[:num_parameters], mean[num_parameters:])
 
     def evaluate(self, parameters: Floats, buffers: Floats) -> Evaluation:
         """Load flat parameters and buffers into `model`, and return its test metrics."""
-        self.flat_model.load_parameters(parameters)
-        self.flat_model.load_buffers(buffers)
+        self._flat_model.load_parameters(parameters)
+        self._flat_model.load_buffers(buffers)
         return self._task.evaluate(self.model)

@@ -10,8 +10,7 @@ from collections.abc import Callable
 class EventQueue:
     """Runs callbacks in the order of their virtual times. Callbacks with equal times run in the order of scheduling.
 
-    Attributes:
-        now: Virtual time in seconds.
+    The attribute `now` is the virtual time in seconds.
     """
 
     def __init__(self) -> None:

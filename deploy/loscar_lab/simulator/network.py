@@ -32,10 +32,7 @@ class SimulatedNetwork:
     """Replaces the gRPC streams and the server's timer with events under a virtual clock.
 
     Args:
-        events: The simulation's event queue.
-        server: The server's state machine.
         payload_scale: Factor by which the size of a message's values and their CPU time are multiplied.
-        cpu_costs: CPU time per averaged value.
         on_effects: Called with the actions that the server requested, after their messages have been sent.
         on_delivery: Called with a worker after it has received a message.
         on_error: Called with a worker and the error with which the server closes its stream.
@@ -85,6 +82,7 @@ class SimulatedNetwork:
             return
         encode_s = aggregate_s = 0.0
         open_round = worker.session.engine.open_round
+        # The whole contribution is charged to its first message, and a bucket to the bucket's first message.
         if isinstance(message, Contribution) and message.offset == 0 and open_round is not None:
             if message.bucket == 0:
                 encode_s = self._half_round_s(worker)

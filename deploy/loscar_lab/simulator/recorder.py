@@ -11,7 +11,6 @@ import numpy as np
 
 from loscar.round_record import RoundRecord
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.system.atomic_files import write_json
 from loscar_proto.system.log_rotation import append_to_series
@@ -26,33 +25,26 @@ MAX_BUFFERED_LINES = 100
 class Recorder:
     """Writes the rounds, evaluations and status of one simulation to a run directory.
 
-    Args:
-        run_dir: The directory to write to.
-        workers: Number of workers. Above 100, the status is written less often.
-
     Attributes:
-        status_interval_s: Virtual seconds between two calls of `record_status`.
+        status_interval_s: Virtual seconds between two lines of metrics.jsonl.
     """
 
     def __init__(self, run_dir: RunDirectory, workers: int) -> None:
-        self._run_dir = run_dir
+        self.run_dir = run_dir
         # Lines are buffered, because the files of thousands of workers cannot all stay open.
         self._lines: dict[str, list[str]] = defaultdict(list)
+        # A status lists every worker, so large simulations write it less often.
         self.status_interval_s = STATUS_INTERVAL_S * max(1.0, workers / 100)
 
     def record_round(self, name: str, record: RoundRecord) -> None:
-        """Append the record of a merged round to the log of worker `name`."""
         lines = self._lines[name]
         lines.append(json.dumps(asdict(record)) + "\n")
         if len(lines) >= MAX_BUFFERED_LINES:
             self._write(name)
 
-    def record_status(self, status: RunStatus) -> None:
-        self._run_dir.append_metrics(status)
-
     def record_evaluation(self, evaluation: SimulatedEvaluation) -> None:
         line = {"round": evaluation.round, "elapsed_s": evaluation.time, "steps": evaluation.steps}
-        self._run_dir.append_evaluation({**line, "loss": evaluation.loss, "accuracy": evaluation.accuracy})
+        self.run_dir.append_evaluation({**line, "loss": evaluation.loss, "accuracy": evaluation.accuracy})
 
     def finish(self, plan: SimulationPlan, result: SimulationResult, summary: dict[str, Any]) -> None:
         """Write each worker's result, the models and the summary."""
@@ -72,18 +64,17 @@ class Recorder:
                 "contributions": per_worker.contributions[slot],
                 "reconnects": 0,
             }
-            write_json(self._run_dir.worker_result(name), worker_result)
+            write_json(self.run_dir.worker_result(name), worker_result)
         if (model := result.global_model) is not None:
-            save_model(self._run_dir.model, model.layout, model.parameters, model.buffers)
+            save_model(self.run_dir.model, model.layout, model.parameters, model.buffers)
             for slot, values in result.local_models.items():
                 parameters, buffers = np.split(values, [model.layout.num_parameters])
-                save_model(self._run_dir.worker_model(f"w{slot}"), model.layout, parameters, buffers)
-        self._run_dir.write_summary(summary)
+                save_model(self.run_dir.worker_model(f"w{slot}"), model.layout, parameters, buffers)
+        self.run_dir.write_summary(summary)
 
     def flush(self) -> None:
-        """Write the buffered round records of all workers."""
         for name in list(self._lines):
             self._write(name)
 
     def _write(self, name: str) -> None:
-        append_to_series(self._run_dir.worker_rounds(name), "".join(self._lines.pop(name, [])), "merged_s")
+        append_to_series(self.run_dir.worker_rounds(name), "".join(self._lines.pop(name, [])), "merged_s")

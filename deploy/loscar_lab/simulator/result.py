@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
+from loscar.round_record import RoundRecord
 from loscar.tasks import Task
 from loscar_cli.run_dir.writer import method_options, summarize_settings, valley_width
 from loscar_core.errors import ConfigError
@@ -47,14 +48,10 @@ class SimulationPlan:
     """The description of a run to simulate.
 
     Attributes:
-        task: Model, data and loss.
         config: Configuration of the run. The run must end by rounds, duration, steps or `target_loss`.
-        workers: Number of workers.
-        links: The link of each worker.
         step_s: Duration of one optimizer step of each worker, in virtual seconds. Must be positive.
         partition: How the training data is split among the workers, in the syntax of `--partition`.
         target_loss: Test loss of the mean model at which the run stops. None sets no target.
-        churn: Periodic crashes of workers.
         limits: The server's limits. None selects defaults that wait for all workers.
         max_virtual_s: Virtual time after which the simulation fails.
         batch_sizes: Batch size of each worker. None uses the task's batch size.
@@ -105,6 +102,16 @@ class SimulationPlan:
 
 
 @dataclass(frozen=True, slots=True)
+class SimulatedMerge:
+    """A round that worker number `worker` has merged, with the total bytes on the worker's link until then."""
+
+    worker: int
+    record: RoundRecord
+    wire_up: int
+    wire_down: int
+
+
+@dataclass(frozen=True, slots=True)
 class SimulatedEvaluation:
     """Test metrics of the mean of the workers' models after a round, with the run time and step counts."""
 
@@ -129,7 +136,6 @@ class WorkerResults:
     """The final state of the simulated workers. Each list has one entry per worker.
 
     Attributes:
-        steps: Optimizer steps taken.
         idle_fraction: Fraction of the run time in which training was blocked.
         finished: Whether the worker was alive at the end of the run.
         run_seconds: Elapsed time of the run when the worker finished or died.

@@ -39,6 +39,7 @@ from loscar_lab.simulator.recorder import Recorder
 from loscar_lab.simulator.result import (
     GlobalModel,
     SimulatedEvaluation,
+    SimulatedMerge,
     SimulationPlan,
     SimulationResult,
     WorkerResults,
@@ -62,17 +63,15 @@ class Simulation:
     """Simulates the server and all workers of one run.
 
     Args:
-        plan: The task, the configuration, the workers and their links.
         recorder: Writes rounds, evaluations and the server's status to a run directory. None writes nothing.
-        on_merge: Called after each merge with the worker's index, its record of the round, and the total bytes that
-            it has sent and received on its link.
+        on_merge: Called after each merge of each worker.
     """
 
     def __init__(
         self,
         plan: SimulationPlan,
         recorder: Recorder | None = None,
-        on_merge: Callable[[int, RoundRecord, int, int], None] | None = None,
+        on_merge: Callable[[SimulatedMerge], None] | None = None,
     ) -> None:
         self._plan = plan
         self._recorder = recorder
@@ -116,7 +115,7 @@ class Simulation:
                 while worker.is_running:
                     self._run_next_event()
         if self._recorder is not None:
-            self._recorder.record_status(self._build_status())
+            self._recorder.run_dir.append_metrics(self._build_status())
         return self._complete_result()
 
     def _run_next_event(self) -> None:
@@ -159,6 +158,7 @@ class Simulation:
         model.train()
         if predecessor is None:
             link = plan.links[index]
+            # Each link has its own generator, so that its jitter does not depend on the other workers' traffic.
             rng = random.Random(f"{plan.config.seed} {index}")
             outages = [(start_s, start_s + duration_s) for start_s, duration_s in link.outages]
             uplink = OrderedChannel(OneWayLinkModel(link.up, outages, rng))
@@ -289,7 +289,7 @@ class Simulation:
             self._recorder.record_round(f"w{index}", record)
         if self._on_merge is not None:
             worker = self._workers[index]
-            self._on_merge(index, record, worker.uplink.bytes_sent, worker.downlink.bytes_sent)
+            self._on_merge(SimulatedMerge(index, record, worker.uplink.bytes_sent, worker.downlink.bytes_sent))
         kind = RoundKind[record.kind.upper()]
         # A final round makes the local models equal, and a straggler's rounds are numbered separately.
         if kind.ends_training or kind.is_async:
@@ -302,7 +302,7 @@ class Simulation:
     def _record_status(self, recorder: Recorder) -> None:
         if self._server.phase is not ServerPhase.FINISHED:
             if self._server.handler.elapsed_s(self._events.now) >= 0:
-                recorder.record_status(self._build_status())
+                recorder.run_dir.append_metrics(self._build_status())
             self._events.call_later(recorder.status_interval_s, partial(self._record_status, recorder))
 
     def _build_status(self) -> RunStatus:
@@ -313,6 +313,7 @@ class Simulation:
     def _collect_model(self, index: int, round_: int) -> None:
         """Collect a worker's model for an evaluation, and stop the run if the mean reaches the target loss."""
         vector = self._workers[index].session.flat_model.read_values()
+        # Stragglers, dead workers and those that are still joining do not merge this round.
         stragglers = {m.slot for m in self._server.members.workers() if m.straggler_aggregator is not None}
         num_expected = sum(w.alive and w.session.has_joined and w.index not in stragglers for w in self._workers)
         metrics = self._evaluator.add(round_, index, vector, num_expected)

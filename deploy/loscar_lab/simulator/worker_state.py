@@ -16,7 +16,6 @@ class OrderedChannel:
     """One direction of a simulated link. Like TCP, it delivers messages in order even if the link has jitter.
 
     Attributes:
-        model: Delay, bandwidth and outages of this direction.
         bytes_sent: Total size of the messages so far, including framing.
         last_arrival_s: Virtual time at which the latest message arrives.
     """
@@ -37,11 +36,8 @@ class SimulatedWorker:
     """One simulated worker process. After a crash, a new instance replaces it.
 
     Attributes:
-        index: The worker's index in the run.
         incarnation: Number of earlier workers with this index.
         step_s: Virtual duration of one optimizer step.
-        uplink: Channel to the server.
-        downlink: Channel from the server.
         processor: The core that encodes and decodes the worker's messages.
         peer: ID of the worker's stream at the server. None while the worker is disconnected.
         messages_in_flight: Messages from the server that have not arrived yet, not counting heartbeat replies.

@@ -71,7 +71,7 @@ class Process:
 
     def signal(self, number: int) -> bool:
         """Send a signal. Return False if the process is not running."""
-        if self.child is None or self.child.returncode is not None:
+        if self.child is None or self.child.process.returncode is not None:
             return False
         with contextlib.suppress(ProcessLookupError):
             self.child.process.send_signal(number)

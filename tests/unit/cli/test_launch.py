@@ -17,21 +17,25 @@ from loscar_core.errors import ConnectError, DataMissingError, DivergedError, Lo
 from loscar_core.server.status import RunStatus
 
 
+def make_child(name: str) -> SimpleNamespace:
+    return SimpleNamespace(name=name, process=SimpleNamespace(returncode=None), last_error=lambda: "last error")
+
+
 def watch(directory: Path, replies: list[RunStatus], exit_codes: dict[int, list[int]]) -> None:
     """Watch a run of two workers whose server returns `replies`.
 
     `exit_codes[i]` holds the exit codes that the workers have before reply `i`.
     """
-    workers = [SimpleNamespace(name=f"w{i}", returncode=None, last_error=lambda: "last error") for i in (0, 1)]
+    workers = [make_child(f"w{i}") for i in (0, 1)]
     run: Any = LocalRun(
         SimpleNamespace(target_loss=None), RunDirectory(directory), StatusDisplay(io.StringIO(), quiet=True)
     )  # type: ignore[arg-type]
-    run._server, run._workers = SimpleNamespace(name="server", returncode=None), workers
+    run._server, run._workers = make_child("server"), workers
     num_polls = 0
 
     def apply_exit_codes() -> None:
         for worker, code in zip(workers, exit_codes.get(num_polls, [None, None]), strict=True):
-            worker.returncode = worker.returncode if code is None else code
+            worker.process.returncode = worker.process.returncode if code is None else code
 
     class Client:
         async def status(self) -> RunStatus:
@@ -86,12 +90,12 @@ def test_connect_error_is_attributed_to_server_death(tmp_path: Path) -> None:
         SimpleNamespace(target_loss=None), RunDirectory(tmp_path), StatusDisplay(io.StringIO(), quiet=True)
     )  # type: ignore[arg-type]
     unreachable = ConnectError("nothing listens there")
-    server = SimpleNamespace(name="server", returncode=None, last_error=lambda: "last error")
+    server = make_child("server")
 
     async def wait() -> None:
-        server.returncode = -9
+        server.process.returncode = -9
 
-    run._server, server.wait = server, wait
+    run._server, server.process.wait = server, wait
     cause = asyncio.run(run._diagnose_connect_error(unreachable))
     assert isinstance(cause, WorkerFailedError)
     assert str(cause) == "server was killed by signal 9: last error"
@@ -99,5 +103,5 @@ def test_connect_error_is_attributed_to_server_death(tmp_path: Path) -> None:
     async def live() -> None:
         raise asyncio.TimeoutError
 
-    server.returncode, server.wait = None, live
+    server.process.returncode, server.process.wait = None, live
     assert asyncio.run(run._diagnose_connect_error(unreachable)) is unreachable

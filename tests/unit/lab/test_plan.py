@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import textwrap
 import tracemalloc
 from typing import Any
 
@@ -29,6 +30,7 @@ from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, BucketWeights
 from loscar_core.server.config import ServerLimits
 from loscar_lab.commands.plan import read_scenario
+from loscar_lab.plan import run_estimator
 from loscar_lab.plan.estimate_output import round_timeout_s
 from loscar_lab.plan.run_estimator import (
     HEARTBEAT_BYTES_PER_DAY,
@@ -46,6 +48,12 @@ from loscar_proto.convert.messages import encode_server_message, encode_worker_m
 
 MODEL = ["plan", "--params", "124e6", "--step-time", "350ms", "--link", "4g", "--workers", "8"]
 SLOW = LinkSpec.parse("rtt=60ms,rate=400kbit")
+
+
+@pytest.fixture
+def short_tuning(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the rounds in which auto-tuning converges, for tests that do not depend on its result."""
+    monkeypatch.setattr(run_estimator, "TUNING_ROUNDS", 0)
 
 
 def plan_for_link(link: str, **config: Any) -> RunEstimate:
@@ -104,6 +112,7 @@ def test_expected_speedup_contains_measured_speedups() -> None:
                 assert all(low <= value <= high for value in measured), (task, name)
 
 
+@pytest.mark.usefixtures("short_tuning")
 def test_explicit_settings_are_kept() -> None:
     plan = plan_for_link(
         "rtt=60ms,rate=4mbit", density=0.03, wire_dtype=WireDtype.FLOAT16, selection=SelectionKind.RANDOM
@@ -171,7 +180,7 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
         downlink_utilization=0.0,
         round_s=1.0,
     )
-    _, expected = RunEstimate(scenario, count, wire_dtype, 0.0, 1.0, 1.0, (profile,), 0.0, 0.0).memory()
+    expected = RunEstimate(scenario, count, wire_dtype, 0.0, 1.0, 1.0, (profile,), 0.0, 0.0).memory().server_bytes
     assert 0.7 * expected < peak <= 1.05 * expected
 
 
@@ -230,9 +239,10 @@ def test_round_timeout_is_raised_for_long_rounds() -> None:
 # --- the command --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("short_tuning")
 def test_json_output_and_commands_match_plan(capsys: pytest.CaptureFixture[str]) -> None:
     extra_flags = ["--server", "train.example.org:50051", "--task", "my_task:make", "--density", "0.02", "--json"]
-    assert main([*MODEL, *extra_flags]) == 0
+    assert main([*MODEL, "--params", "1M", *extra_flags]) == 0
     plan = json.loads(capsys.readouterr().out)
     lines = plan["commands"]
     server = build_parser().parse_args(shlex.split(lines["server"])[1:])
@@ -258,12 +268,15 @@ def test_json_output_and_commands_match_plan(capsys: pytest.CaptureFixture[str])
     assert len(plan["idle_fraction"]) == len(plan["overlap_steps"]) == 8
 
 
+@pytest.mark.usefixtures("short_tuning")
 def test_default_commands_name_a_builtin_task_and_a_complete_loop(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([*MODEL, "--json"]) == 0
-    commands = json.loads(capsys.readouterr().out)["commands"]
-    for line in (commands["try"], *commands["workers"]):
-        assert build_parser().parse_args(shlex.split(line)[1:]).task in task_names()
-    compile(commands["loop"], "loop", "exec")
+    assert main([*MODEL, "--params", "8000"]) == 0
+    table, *_, loop = printed = capsys.readouterr().out.split("\n\n")
+    assert table.startswith("expected speedup")
+    tasks = re.findall(r"--task (\S+)", "".join(printed))
+    assert len(tasks) == 4, "one command to try the run, and one for each of the three listed workers"
+    assert set(tasks) <= set(task_names())
+    compile(textwrap.dedent(loop), "loop", "exec")
 
 
 def test_heartbeat_traffic_matches_full_report_size() -> None:

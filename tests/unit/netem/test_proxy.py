@@ -249,8 +249,8 @@ def test_rates_are_limited_in_both_directions_at_once(text: str, loop: Loop) -> 
             _, rate = await asyncio.gather(send_zeros(writer, int(up_rate)), measure_rate(reader))
             assert rate == pytest.approx(down_rate, rel=0.05)
             assert await measured == pytest.approx(up_rate, rel=0.05)
-            assert proxy.bytes_up == int(up_rate) >> 15 << 15
-            assert proxy.bytes_down == int(down_rate) >> 15 << 15
+            assert proxy.up.forwarded_bytes == int(up_rate) >> 15 << 15
+            assert proxy.down.forwarded_bytes == int(down_rate) >> 15 << 15
             await close_writer(writer)
 
     run(main(), loop)
@@ -269,9 +269,9 @@ def test_concurrent_connections_share_the_rate_and_keep_their_bytes_apart(loop: 
 
             started_s = time.monotonic()
             await asyncio.gather(*(talk(number) for number in range(60)))
-            assert proxy.bytes_up / (time.monotonic() - started_s) == pytest.approx(1_000_000, rel=0.1)
+            assert proxy.up.forwarded_bytes / (time.monotonic() - started_s) == pytest.approx(1_000_000, rel=0.1)
             assert proxy.connections_total == 60
-            assert proxy.bytes_up == proxy.bytes_down == 60 * 32_000
+            assert proxy.up.forwarded_bytes == proxy.down.forwarded_bytes == 60 * 32_000
 
     run(main(), loop)
 
@@ -350,7 +350,7 @@ def test_streams_arrive_intact_and_in_order(sizes: list[int], text: str, name: s
 
             _, received = await asyncio.gather(send(), reader.read())
             assert received == b"".join(blocks)
-            assert proxy.bytes_up == proxy.bytes_down == sum(sizes)
+            assert proxy.up.forwarded_bytes == proxy.down.forwarded_bytes == sum(sizes)
             await close_writer(writer)
 
     run(main(), LOOPS[name])
@@ -368,10 +368,10 @@ def test_outage_holds_data_until_it_ends(loop: Loop) -> None:
             start_s = time.monotonic()
             proxy.restart_clock(start_s)
             await asyncio.sleep(0.12)
-            forwarded = proxy.bytes_up
+            forwarded = proxy.up.forwarded_bytes
             writer.write(bytes(8))
             await asyncio.sleep(0.1)
-            assert proxy.bytes_up == forwarded
+            assert proxy.up.forwarded_bytes == forwarded
             (arrived_s,) = struct.unpack("d", await reader.readexactly(8))
             assert arrived_s - start_s == pytest.approx(0.305, abs=0.015)
             await close_writer(writer)
@@ -386,12 +386,12 @@ def test_cut_affects_only_one_direction(direction: str, loop: Loop) -> None:
             reader, writer = await asyncio.open_connection(*link.address)
             writer.write(b"a")
             assert await reader.readexactly(1) == b"a"
-            passed = (link.bytes_up, link.bytes_down)
+            passed = (link.up.forwarded_bytes, link.down.forwarded_bytes)
             cut_at = time.monotonic()
             link.start_outage(0.2, up=direction == "up", down=direction == "down")
             writer.write(b"b")
             if direction == "down":
-                await until(lambda: link.bytes_up == passed[0] + 1)
+                await until(lambda: link.up.forwarded_bytes == passed[0] + 1)
                 assert time.monotonic() - cut_at < 0.19
             assert await reader.readexactly(1) == b"b"
             assert 0.19 <= time.monotonic() - cut_at < 0.6

@@ -59,6 +59,7 @@ def read_libsvm(path: Path) -> ArrayDataset:
         for row, (_, *pairs) in zip(rows, lines, strict=True):
             for pair in pairs:
                 index, value = pair.split(":")
+                # Unlike `int(index) - 1`, this rejects the index 0, which would select the last feature.
                 row[range(1, NUM_FEATURES + 1).index(int(index))] = float(value)
         if not np.isfinite(rows).all():
             raise ValueError("a value is not finite")

@@ -87,7 +87,7 @@ def download_missing(files: Iterable[DataFile], data_dir: Path | None = None) ->
         directory.mkdir(parents=True, exist_ok=True)
         with FileLock(directory / ".download.lock"):
             for file in files:
-                if not file.find_in(directory):
+                if not file.find_in(directory):  # Another process may have fetched it while this one waited.
                     _download(file, directory)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be written: {error.strerror or error}") from error
@@ -104,6 +104,7 @@ def _download(file: DataFile, directory: Path) -> None:
         directory, "", registry={name: file.known_hash}, urls={name: file.url}, retry_if_failed=MAX_DOWNLOAD_RETRIES
     )
     downloader = pooch.HTTPDownloader(progressbar=sys.stderr.isatty(), chunk_size=1 << 18, timeout=DOWNLOAD_TIMEOUT_S)
+    # Unpack on the same file system, so that the directory can be moved into place atomically.
     with tempfile.TemporaryDirectory(dir=directory) as staging_dir:
         unpack = pooch.Unzip if name.endswith(".zip") else pooch.Untar
         try:
@@ -119,7 +120,6 @@ def _download(file: DataFile, directory: Path) -> None:
 
 
 def corrupt_file_error(path: Path, reason: object) -> ConfigError:
-    """Return the error for a data file with invalid contents."""
     return ConfigError(f"{path}: {reason}; remove it and fetch it again, for example with --download")
 
 

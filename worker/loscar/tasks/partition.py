@@ -39,7 +39,7 @@ def partition(
     Raises:
         ConfigError: If `spec` is invalid, `slot` is out of range, or there are fewer samples than partitions.
     """
-    _parse_alpha(spec)
+    _parse_alpha(spec)  # Reject an invalid `spec` even if it is not used.
     if slot < 0 or (num_partitions is not None and slot >= num_partitions):
         suffix = "" if num_partitions is None else f" of {num_partitions} workers"
         raise ConfigError(f"partition: there is no slot {slot}{suffix}; slots count from 0")
@@ -61,7 +61,6 @@ def split_indices(labels: NDArray[np.generic], spec: str, num_partitions: int, s
         spec: How to divide the samples. "iid" divides them at random, and "by-label" cuts them into contiguous ranges
             after sorting by label; in both cases sizes differ by at most one. "dirichlet:ALPHA" divides each class in
             proportions from a symmetric Dirichlet distribution, where a smaller ALPHA > 0 gives more skew.
-        num_partitions: Number of partitions.
         seed: A nonnegative seed that is the same on all workers.
 
     Raises:
@@ -123,11 +122,7 @@ class BatchIterator(Iterator[Batch]):
     same batches.
 
     Args:
-        dataset: The training set.
         indices: The partition: a nonempty int64 array of sample indices.
-        batch_size: Number of samples in a batch.
-        seed: The seed for order and augmentation.
-        slot: The worker's index in the run.
         incarnation: A number that gives a worker a different order than an earlier worker with the same index.
     """
 
@@ -150,36 +145,22 @@ class BatchIterator(Iterator[Batch]):
 
     def _start_epoch(self, epoch: int, position: int) -> None:
         self._epoch, self._position = epoch, position
-        key = [*list(self._identity.values())[:3], epoch]
+        key = [self._identity["seed"], self._identity["slot"], self._identity["incarnation"], epoch]
         order = np.random.default_rng([_STREAM_ORDER, *key]).permutation(self._indices)
         # Convert once per epoch, because a small model's step takes only 100 microseconds.
         self._order: Tensor = torch.from_numpy(order)
         self._augment_seed = int(np.random.SeedSequence([_STREAM_AUGMENT, *key]).generate_state(1)[0])
 
-    @property
-    def full_batch_indices(self) -> Tensor | None:
-        """The indices of all of this worker's samples if they fit into one batch, else None."""
-        return torch.from_numpy(self._indices) if len(self._indices) <= self.batch_size else None
-
-    @property
-    def batch_size_key(self) -> tuple[int, int, int]:
-        """A key that is equal for iterators whose future batches have the same sizes."""
-        return len(self._indices), self.batch_size, self._position
-
     def __next__(self) -> Batch:
-        indices = self.next_indices()
-        if self._generator is not None:
-            # torch's generator uses only 32 bits of its seed.
-            self._generator.manual_seed((self._augment_seed + self._position - self.batch_size) & 0xFFFFFFFF)
-        return self.dataset.take(indices, self._generator)
-
-    def next_indices(self) -> Tensor:
-        """Advance by one batch, and return the int64 indices of its samples."""
         if self._position >= len(self._order):
             self._start_epoch(self._epoch + 1, 0)
         start = self._position
-        self._position = start + self.batch_size
-        return self._order[start : self._position]
+        self._position += self.batch_size
+        indices = self._order[start : self._position]
+        if self._generator is not None:
+            # torch's generator uses only 32 bits of its seed.
+            self._generator.manual_seed((self._augment_seed + start) & 0xFFFFFFFF)
+        return self.dataset.take(indices, self._generator)
 
     def state_dict(self) -> dict[str, int]:
         """Return the iterator's epoch and offset in it, and the values that determine its order of samples."""
