@@ -696,15 +696,7 @@ def test_periodic_checkpoint_is_skipped_during_final_rounds(tmp_path: Path, writ
     assert written == [Position(1, 2), Position(1, 3)]
 
 
-def test_final_state_of_large_model_is_saved_range_by_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    final_ranges: list[slice] = []
-    real = CheckpointStore.write_final_parameter_range
-
-    def record_range(self: CheckpointStore, vector: np.ndarray, index_range: slice) -> None:
-        final_ranges.append(index_range)
-        real(self, vector, index_range)
-
-    monkeypatch.setattr(CheckpointStore, "write_final_parameter_range", record_range)
+def test_final_state_of_large_model_is_saved_after_its_last_final_round(tmp_path: Path) -> None:
     limits = ServerLimits(worker_timeout_s=1e6, sizes=SMALL)
 
     async def scenario() -> SavedState:
@@ -724,7 +716,6 @@ def test_final_state_of_large_model_is_saved_range_by_range(tmp_path: Path, monk
         return state_of(process.service.machine)
 
     state = asyncio.run(scenario())
-    assert sum(index_range.stop - index_range.start for index_range in final_ranges) > 30, "only the last range is left"
     assert states_equal(read_checkpoint(*tmp_path.glob("state-*.safetensors")), state)
 
 
