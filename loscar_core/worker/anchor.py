@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
+from typing import NamedTuple
 
 import numpy as np
 
@@ -60,6 +61,14 @@ class UnreadParameters:
     read: Callable[[], Floats]
 
 
+class PreviousValues(NamedTuple):
+    """The global model before a round: its `values` at the round's coordinates `indexer`, and all of its buffers."""
+
+    indexer: Indexer
+    values: Floats
+    buffers: Floats
+
+
 class AnchorReader:
     """Reads a range of the anchor's values in any thread, without access to the engine or to the anchor's other state.
 
@@ -89,15 +98,15 @@ class Anchor(GlobalModelReplica):
         status: Whether the anchor can be trusted to equal the global model.
         roster: ID of the worker process in each slot. Bit s of a round's bitmaps refers to the worker in slot s.
         local_slots: Slots that this worker holds in this process or in an earlier one.
-        previous_values: Coordinates of the last round, their values before it, and the buffers before it. None after a
-            snapshot, and after a dense round, where they would be a second copy of the model.
+        previous_values: What the last round has overwritten. None after a snapshot, and after a dense round, where it
+            would be a second copy of the model.
         unread: The worker's own parameters while `vector` is only a placeholder for them; otherwise None.
     """
 
     status: AnchorStatus = AnchorStatus.IN_SYNC
     roster: Roster = EMPTY_ROSTER
     local_slots: tuple[int, ...] = ()
-    previous_values: tuple[Indexer, Floats, Floats] | None = None
+    previous_values: PreviousValues | None = None
     unread: UnreadParameters | None = None
     _checksums: tuple[Position, int, tuple[int, int | None]] | None = field(default=None, repr=False)
 
@@ -153,19 +162,12 @@ class Anchor(GlobalModelReplica):
     # --- Slots ----------------------------------------------------------------------------------------------
 
     def set_roster(self, roster: Roster, incarnation: bytes) -> None:
-        """Store which process holds each slot (worker index), and look up the slots that belong to the same worker
-        as the process ID `incarnation`.
-        """
+        """Store the roster, and look up the slots of the worker to which the process `incarnation` belongs."""
         self.roster = roster
         self.local_slots = roster.slots_by_worker.get(worker_id_of(incarnation), ())
 
     def mask_of_own_included_buckets(self, included: Sequence[bytes]) -> int:
-        """Return a bit mask of the buckets (separately averaged ranges of a round) that include this worker's
-        update.
-
-        Args:
-            included: For each bucket, a bitmap of the workers whose updates were averaged.
-        """
+        """Return a bit mask of the buckets whose bitmap in `included` has one of this worker's slots."""
         mask = 0
         for slot in self.local_slots:
             byte, bit = divmod(slot, 8)
@@ -181,11 +183,7 @@ class Anchor(GlobalModelReplica):
     ) -> tuple[Floats, Floats] | None:
         """Add a round's averaged update to this copy of the global model, if the result has the server's checksum.
 
-        Args:
-            term: Term of the server.
-            open_round: The round with its complete aggregate. Its `delta` is overwritten.
-            commit: The server's commit message.
-            array_pool: Allocator for the copy of the old values.
+        The round's `delta` is overwritten.
 
         Returns:
             The values at the round's K coordinates before and after the round, float32. None if the digest differs from
@@ -212,7 +210,7 @@ class Anchor(GlobalModelReplica):
         buffers = open_round.updated_buffers(self.buffers)
         digest = self.next_digest(plan, indexer, after, buffers)
         if digest != commit.digest:
-            if encoded is not None:
+            if encoded is not None:  # `after` is a view of the anchor, to which the aggregate was already added.
                 after[:] = before
             if self.status is AnchorStatus.UNVERIFIED:
                 raise ReplicaDivergedError(
@@ -225,7 +223,9 @@ class Anchor(GlobalModelReplica):
         self.previous_values = None  # Release the old array first, so that the pool can reuse it.
         if isinstance(indexer, slice) and encoded is None:  # `before` is a view of values that will be overwritten.
             before = array_pool.copy(before)
-        self.previous_values = None if plan.selection is SelectionKind.ALL else (indexer, before, self.buffers)
+        self.previous_values = (
+            None if plan.selection is SelectionKind.ALL else PreviousValues(indexer, before, self.buffers)
+        )
         # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
         is_async = plan.kind.is_async
         self.inclusion.record_async({} if is_async else commit.async_applied)
@@ -234,9 +234,7 @@ class Anchor(GlobalModelReplica):
         return before, after
 
     def begin_receiving_snapshot(self, vector: Floats) -> None:
-        """Replace the parameters by `vector`, into which the global model is being downloaded, to avoid a second
-        copy.
-        """
+        """Replace the parameters by `vector`, which receives the download, so that no second copy is needed."""
         self.vector = vector
         self.unread = None
         self.status = AnchorStatus.RECEIVING
@@ -250,7 +248,6 @@ class Anchor(GlobalModelReplica):
         self._checksums = None
 
     def free_parameters(self) -> None:
-        """Free the parameters after the run has ended."""
         self.vector = np.empty(0, np.float32)
 
     def apply_snapshot(self, snapshot: IncomingSnapshot) -> tuple[Floats, Floats]:

@@ -38,10 +38,8 @@ from loscar_core.worker.current_round import WorkerRound, make_worker_round
 class RoundReplay:
     """Decodes the aggregates of missed rounds, which the server sends in order and without commits.
 
-    Args:
-        plans: Plans of the missed rounds.
-        make_round: Creates the object that collects the aggregate of a round.
-        num_complete: Number of leading rounds that an earlier stream has delivered.
+    Attributes:
+        num_complete: Number of leading `plans` whose aggregates have arrived, on this stream or an earlier one.
     """
 
     def __init__(
@@ -197,10 +195,6 @@ class IncomingSnapshot:
 class SnapshotReceiver:
     """Receives snapshots of the global model from the server, and resumes a download after a broken stream.
 
-    Args:
-        sizes: Bucket and chunk sizes of the run.
-        array_pool: Allocator for snapshots of very large models, which are kept on disk.
-
     Attributes:
         incoming: The snapshot that is being received, or None.
     """
@@ -237,11 +231,7 @@ class SnapshotReceiver:
     ) -> IncomingSnapshot:
         """Start or resume the model download that `catch_up` announces, and return the incoming snapshot.
 
-        Args:
-            catch_up: The server's announcement.
-            config: Configuration of the run.
-            anchor: The worker's current copy of the global model.
-            is_first: Whether the worker has no state of the run yet. The old values are then not kept for a merge.
+        Pass `is_first` if the worker has no state of the run yet. The old values are then not kept for a merge.
 
         Raises:
             MalformedMessageError: If the announced sizes are invalid, or the transfer cannot be resumed at that offset.

@@ -22,14 +22,11 @@ from loscar_core.worker.unsent_steps import UnsentSteps
 class ContributionBuilder:
     """Encodes a worker's contributions: the differences between its local model and the global model.
 
-    Args:
-        layout: Layout of the model.
-        message_bytes: Approximate size of one message in bytes.
-        bytes_up: Payload bytes of the contributions that were built before, for a resumed worker.
-
     Attributes:
         rounder: Rounds values of the global model to the precision of the model's tensors.
         unsent_steps: Counts the optimizer steps that a contribution contains.
+        message_bytes: Approximate size of one message, which the connection adapts to its bandwidth.
+        bytes_up: Payload bytes of all contributions, including those from before the worker was resumed.
     """
 
     def __init__(self, layout: Layout, message_bytes: int, bytes_up: int = 0) -> None:
@@ -50,17 +47,7 @@ class ContributionBuilder:
         overlap_steps: int,
         total_steps: int,
     ) -> ContributionRecord:
-        """Encode the difference between the local model and the global model as this worker's update for a round.
-
-        Args:
-            open_round: The round to contribute to.
-            anchor: The worker's copy of the global model.
-            values: The local model at the round's coordinates, or the difference as bfloat16; None to send zeros.
-            buffers: The local model's buffers, flat float32.
-            term: Term of the server.
-            local_steps: Optimizer steps from the previous merge until `values` was copied.
-            overlap_steps: Optimizer steps taken while the previous update was in flight.
-            total_steps: Number of optimizer steps that the worker has taken.
+        """Encode the local model minus the anchor. `WorkerStateMachine.make_contribution` describes the arguments.
 
         Raises:
             NonFiniteError: If the local model contains NaN or infinity.
@@ -83,9 +70,7 @@ class ContributionBuilder:
         return record
 
     def on_contribution_included(self, record: ContributionRecord, open_round: WorkerRound) -> None:
-        """Count the optimizer steps in an update that the server averaged as sent, unless it had no parameter
-        values.
-        """
+        """Count the optimizer steps of an included contribution as sent, unless it had no parameter values."""
         num_buckets = len(open_round.parameter_buckets)
         if any(message.values for message in record.messages if message.bucket < num_buckets):
             self.unsent_steps.on_included(open_round.plan.count, record.messages[0].total_steps)
@@ -95,7 +80,7 @@ class ContributionBuilder:
     ) -> Floats | BFloat16Bits:
         """Return the local model minus the global model at the round's coordinates, reusing the memory of `values`."""
         indexer = open_round.candidate_indexer
-        if values is None:
+        if values is None:  # Zeros in bfloat16, as a view that takes no memory.
             return np.broadcast_to(np.uint16(0), indexer_size(indexer))
         if values.dtype == np.uint16:
             return values  # The anchor was already subtracted while the snapshot was copied.

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -36,7 +37,7 @@ class ContributionRecord:
         plan: Plan of the round that it was made for.
         indexer: Its K coordinates, as int64 indices or a slice.
         cached_values: Its values as the server decodes them, K float32; None if only the messages are kept.
-        buckets: The parts of the round that are averaged separately, as ranges of positions in `indexer`.
+        buckets: The round's buckets, as ranges of positions in `indexer`.
         messages: The encoded messages, kept for resending.
         subtracted_mask: Bit mask of the buckets that have been subtracted from the worker's unsent local changes.
         decided: Whether the round is known to be committed, with or without this contribution.
@@ -125,15 +126,11 @@ class ContributionRecord:
         return vector
 
     def buckets_in_mask(self, mask: int) -> list[Bucket]:
-        """Return the buckets (separately averaged ranges) of parameters whose bit is set in `mask`."""
+        """Return the buckets of parameters whose bit is set in `mask`."""
         return [bucket for bucket in self.buckets if not bucket.is_buffer and mask >> bucket.index & 1]
 
     def values_of_buckets(self, mask: int) -> Floats | None:
-        """Return the sent values, with 0 outside the buckets (separately averaged ranges) whose bit is set in
-        `mask`.
-
-        Return None if `mask` selects no bucket of parameters.
-        """
+        """Return the sent values with 0 outside the buckets in `mask`, or None if it selects no parameters."""
         selected = self.buckets_in_mask(mask)
         if not selected:
             return None
@@ -144,6 +141,14 @@ class ContributionRecord:
         for bucket in selected:
             masked[bucket.start : bucket.stop] = sent[bucket.start : bucket.stop]
         return masked
+
+
+class Correction(NamedTuple):
+    """Bit masks of the buckets of `record` that must now be subtracted from the worker's progress, or added back."""
+
+    record: ContributionRecord
+    subtract: int
+    add_back: int
 
 
 @dataclass(slots=True)
@@ -188,15 +193,6 @@ class ContributionLog:
     @property
     def outstanding(self) -> int:
         return self.sent - self.included - self.deferred
-
-    def counts(self) -> dict[str, int]:
-        """Return the counters `sent`, `included`, `deferred` and `outstanding` by name."""
-        return {
-            "sent": self.sent,
-            "included": self.included,
-            "deferred": self.deferred,
-            "outstanding": self.outstanding,
-        }
 
     def all_records(self) -> list[ContributionRecord]:
         return [*self.superseded, *self.records.values()]
@@ -253,16 +249,10 @@ class ContributionLog:
         self.record_outcome(record, 0)
         return True
 
-    def record_outcome(self, record: ContributionRecord, mask: int, term: int | None = None) -> tuple[int, int]:
-        """Record which buckets (separately averaged ranges) of a sent update the global model includes.
+    def record_outcome(self, record: ContributionRecord, mask: int, term: int | None = None) -> Correction:
+        """Record that the global model includes the buckets in `mask` of a contribution, and return what changes.
 
-        Args:
-            record: The contribution.
-            mask: Bit mask of the included buckets.
-            term: Term in which the round was committed; None if the contribution was given up without a commit.
-
-        Returns:
-            Bit masks of the buckets to subtract from the worker's unsent changes now, and of the buckets to add back.
+        `term` is the term that committed the round, or None if the contribution was given up without a commit.
         """
         if term is not None:
             record.outcomes[term] = mask
@@ -274,33 +264,24 @@ class ContributionLog:
             self._count(previous_mask, -1)
             self._count(mask, +1)
         record.subtracted_mask = mask
-        return mask & ~previous_mask, previous_mask & ~mask
+        return Correction(record, subtract=mask & ~previous_mask, add_back=previous_mask & ~mask)
 
-    def revert_outcome(self, record: ContributionRecord) -> int:
-        """Mark a contribution as in flight again, because the run was recovered from a state before its round.
-
-        Returns:
-            Bit mask of the update's buckets (ranges of values) that count as unsent again.
-        """
+    def revert_outcome(self, record: ContributionRecord) -> Correction:
+        """Mark a contribution as in flight again, because the run was recovered from a state before its round."""
         previous_mask = record.subtracted_mask
         if record.decided:
             self._count(previous_mask, -1)
         record.decided = False
         record.subtracted_mask = 0
-        return previous_mask
+        return Correction(record, subtract=0, add_back=previous_mask)
 
-    def reconcile(
-        self, entry: InclusionEntry | None, round_: int, term_history: TermHistory
-    ) -> list[tuple[ContributionRecord, int, int]]:
-        """Update the records of which sent updates the global model includes, after downloading it from the server.
+    def reconcile(self, entry: InclusionEntry | None, round_: int, term_history: TermHistory) -> list[Correction]:
+        """Update the outcomes of all records from a downloaded global model, and return those that have changed.
 
         Args:
-            entry: This worker's last update that the downloaded model includes; None if that is unknown.
-            round_: Last committed round of the downloaded model.
+            entry: This worker's last contribution that the model includes; None if that is unknown.
+            round_: Last committed round of the model.
             term_history: Which term committed which of its rounds.
-
-        Returns:
-            For each record that changed: the record, and bit masks of its value ranges to subtract and to add back.
         """
         corrections = []
         # A straggler's rounds are numbered separately, so its entry may be ahead of `round_`.
@@ -315,18 +296,18 @@ class ContributionLog:
             run_round = record.sort_key[0]
             term = term_history.term_of(run_round)
             if run_round > last_round:
-                subtract, add_back = 0, self.revert_outcome(record)
+                correction = self.revert_outcome(record)
             elif entry is None:
-                subtract, add_back = self.record_outcome(record, record.outcomes.get(term, 0), term)
+                correction = self.record_outcome(record, record.outcomes.get(term, 0), term)
             elif entry.sort_key == record.sort_key:
-                subtract, add_back = self.record_outcome(record, entry.buckets if term in record.terms else 0, term)
+                correction = self.record_outcome(record, entry.buckets if term in record.terms else 0, term)
             elif entry.sort_key > record.sort_key:
                 # A later contribution is included, and the worker knew this record's outcome when it sent that one.
-                subtract, add_back = self.record_outcome(record, record.outcomes.get(term, 0), term)
+                correction = self.record_outcome(record, record.outcomes.get(term, 0), term)
             else:
-                subtract, add_back = self.record_outcome(record, 0, term)
-            if subtract or add_back:
-                corrections.append((record, subtract, add_back))
+                correction = self.record_outcome(record, 0, term)
+            if correction.subtract or correction.add_back:
+                corrections.append(correction)
         return corrections
 
     def clear(self) -> None:
@@ -394,21 +375,12 @@ class ContributionLog:
             unconfirmed.count += 1
 
     def pop_sums_of_discarded_terms(self, entry: InclusionEntry | None, term_history: TermHistory) -> list[Floats]:
-        """Remove and return the sums of sent updates that a downloaded global model lacks, so that they can be
-        resent.
+        """Remove and return the sums of contributions that a downloaded global model lacks, one float32 per parameter.
 
-        There is one sum per term. It is missing if its term is not in the model's history, or if the worker's last
-        included update precedes it. The second check is needed because two servers may have used the same term
-        number.
-
-        Args:
-            entry: This worker's last update that the downloaded model includes; None if that is unknown.
-            term_history: Which term committed which rounds of the downloaded model.
-
-        Returns:
-            The removed sums, each with one float32 per parameter.
+        `entry` is this worker's last contribution that the model includes, or None if that is unknown.
         """
         surviving_terms = {term for term, _ in term_history.term_starts}
+        # Two servers may have used the same term number, so the term alone does not prove that a sum is included.
         abandoned_terms = [
             term
             for term, unconfirmed in self.unconfirmed_sums.items()

@@ -53,14 +53,6 @@ def _to_float32(values: Floats | BFloat16Bits, out: Floats | None = None) -> Flo
 class WorkerRound:
     """Encodes a worker's update and collects the average, for a round in which all workers send the same coordinates.
 
-    Args:
-        plan: Plan of the round.
-        seed: Seed of the run, from which the coordinates are derived.
-        num_parameters: Number of parameters of the model.
-        buffer_size: Number of values in the model's buffers.
-        sizes: Bucket and chunk sizes of the run.
-        array_pool: Allocator for the aggregate; a new one if None.
-
     Attributes:
         announcement: The latest request to copy the local model for this round, or None.
         candidate_indexer: Coordinates that this copy must contain.
@@ -107,11 +99,7 @@ class WorkerRound:
         return delta if self.encoded_delta is None else self.encoded_delta.decode_into(delta)
 
     def request_model_snapshot(self, *, contributed: bool, pause_s: float) -> RoundOpened:
-        """Return a request that the training thread copy its model for this round. Earlier requests become invalid.
-
-        `contributed` is whether the worker has already sent its update, and `pause_s` the time to wait before
-        copying.
-        """
+        """Return a request that the training thread copy its model for this round. Earlier requests become invalid."""
         self.announcement = RoundOpened(self.plan, self.candidate_indexer, contributed, pause_s)
         return self.announcement
 
@@ -129,17 +117,11 @@ class WorkerRound:
         update_steps: int = 0,
         message_bytes: int,
     ) -> ContributionRecord:
-        """Encode this worker's contribution and return its record.
+        """Encode this worker's contribution and return its record. The step counts become fields of its first message.
 
         Args:
             delta: Local minus global model at `candidate_indexer`. A float32 array may be kept and overwritten.
             buffers: Changed buffer values from `diff_buffers`, or None to send none.
-            term: Term of the server.
-            local_steps: Steps from the previous merge until the local model was copied (N).
-            overlap_steps: Steps taken while the previous contribution was in flight (Q).
-            total_steps: Number of optimizer steps that the worker has taken.
-            update_steps: Number of optimizer steps whose progress `delta` contains.
-            message_bytes: Approximate size of one message in bytes.
 
         Raises:
             NonFiniteError: If `delta` contains NaN or infinity.
@@ -176,6 +158,7 @@ class WorkerRound:
         # The page faults of a new array for each chunk would cost more than encoding it. The pool has this size free.
         scratch = self._array_pool.allocate(0 if delta.dtype == np.float32 else delta.size)
         for bucket in self.parameter_buckets:
+            # The first value usually shows that a bucket has progress, which saves a pass over all of it.
             if not (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
                 messages.append(replace(template, bucket=bucket.index))
                 continue
@@ -189,7 +172,7 @@ class WorkerRound:
                 )
                 try:
                     payload = encode_view(values, dtype)
-                except NonFiniteError:
+                except NonFiniteError:  # Describe the entire update in the error, and not only this chunk.
                     require_finite(_to_float32(delta), "the model's progress")
                     raise
                 if dtype is not WireDtype.FLOAT32 and cache_values:
@@ -234,9 +217,7 @@ class WorkerRound:
         return ContributionRecord(self.plan, self.indexer, self.delta, self._buckets_for(self.indexer), tuple(messages))
 
     def _try_fill_zeros(self, message: Contribution | AggregateChunk) -> bool:
-        """Fill the range of values that an empty message stands for with zeros. Return False if it must not be
-        empty.
-        """
+        """Fill the bucket that an empty message stands for with zeros. Return False if it must not be empty."""
         if self.plan.is_top_k or not 0 <= message.bucket < len(self.buckets):
             return False
         bucket = self.buckets[message.bucket]
@@ -248,9 +229,7 @@ class WorkerRound:
         return True
 
     def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
-        """Return the round's buckets (separately averaged ranges) as offsets into an update at coordinates
-        `indexer`.
-        """
+        """Return the round's buckets as ranges of positions in an update at the coordinates `indexer`."""
         return self.buckets
 
     # --- Aggregate ------------------------------------------------------------------------------------------
@@ -262,7 +241,6 @@ class WorkerRound:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all values of the aggregate have arrived."""
         return all(filled == bucket.size for filled, bucket in zip(self.filled, self.buckets, strict=True))
 
     @property
@@ -352,14 +330,9 @@ class WorkerRound:
         return after
 
     def included_values(self, record: ContributionRecord, mask: int) -> Floats | None:
-        """Return the values of this worker's contribution that the aggregate includes.
+        """Return the float32 values of `record` at `indexer`, with 0 outside the buckets whose bit is set in `mask`.
 
-        Args:
-            record: This worker's contribution to the round.
-            mask: Bit mask of the buckets (separately averaged ranges) that include the contribution.
-
-        Returns:
-            Float32 values at `indexer`, with 0 in the other buckets. None if `mask` selects no parameter bucket.
+        The result is None if `mask` selects no parameters.
         """
         return record.values_of_buckets(mask)
 
@@ -451,10 +424,7 @@ class TopKWorkerRound(WorkerRound):
             self.filled[bucket.index] = bucket.size
 
     def included_values(self, record: ContributionRecord, mask: int) -> Floats | None:
-        """Return this worker's values that the server averaged, at the union of all workers' coordinates.
-
-        `mask` selects the buckets (separately averaged ranges) of `record` that were averaged. All other values are
-        0. The result is None if it selects no parameters.
+        """Spread the included values of `record` over the union of all workers' coordinates.
 
         Raises:
             MalformedMessageError: If a bucket in `mask` lacks coordinates that this worker sent.
@@ -487,6 +457,5 @@ def make_worker_round(
     sizes: TransferSizes = TransferSizes(),
     array_pool: ArrayPool | None = None,
 ) -> WorkerRound:
-    """Create a `TopKWorkerRound` for a top-k plan, and a `WorkerRound` for any other plan."""
     cls = TopKWorkerRound if plan.is_top_k else WorkerRound
     return cls(plan, seed, num_parameters, buffer_size, sizes, array_pool)

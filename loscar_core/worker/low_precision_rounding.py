@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode
@@ -13,23 +15,25 @@ ROUNDING_BLOCK_SIZE = 1 << 17
 """Number of values that are rounded at a time, which bounds the temporary memory."""
 
 
-class LowPrecisionRounder:
-    """Rounds values as the model does when it stores them, so that rounding errors do not count as training progress.
+class _LowPrecisionRange(NamedTuple):
+    start: int
+    end: int
+    dtype: WireDtype
 
-    Args:
-        layout: Layout of the model, which gives the dtype of each tensor.
-    """
+
+class LowPrecisionRounder:
+    """Rounds values as the model does when it stores them, so that rounding errors do not count as progress."""
 
     def __init__(self, layout: Layout) -> None:
-        self._ranges: list[tuple[int, int, WireDtype]] = []
+        self._ranges: list[_LowPrecisionRange] = []
         for spec, start in zip(layout.parameters, tensor_offsets(layout.parameters), strict=False):
             if spec.dtype not in ("bfloat16", "float16"):
                 continue
             dtype = WireDtype(spec.dtype)
             end = start + spec.size
-            if self._ranges and self._ranges[-1][1:] == (start, dtype):
-                start = self._ranges.pop()[0]
-            self._ranges.append((start, end, dtype))
+            if self._ranges and self._ranges[-1].end == start and self._ranges[-1].dtype is dtype:
+                start = self._ranges.pop().start
+            self._ranges.append(_LowPrecisionRange(start, end, dtype))
 
     @property
     def is_needed(self) -> bool:
@@ -37,16 +41,11 @@ class LowPrecisionRounder:
         return bool(self._ranges)
 
     def rounded(self, indexer: Indexer | None, values: Floats) -> Floats:
-        """Return a rounded copy of `values`, or `values` itself if the model has no low-precision tensor.
-
-        Args:
-            indexer: Coordinates of the values in ascending order; None for all coordinates.
-            values: Values at these coordinates, float32.
-        """
+        """Like `round_in_place`, but return a copy, or `values` itself if the model has no low-precision tensor."""
         return self.round_in_place(indexer, values.copy()) if self._ranges else values
 
     def round_in_place(self, indexer: Indexer | None, values: Floats) -> Floats:
-        """Round `values`, which are at the coordinates `indexer` (None for all), in place and return them."""
+        """Round `values`, which are at the ascending coordinates `indexer` (None for all), in place and return them."""
         for start, end, dtype in self._ranges:
             selected = values[
                 selection_offsets_within(slice(0, values.size) if indexer is None else indexer, start, end)

@@ -14,7 +14,6 @@ class Membership:
     """The identity of a worker, its slot (its index in the run), and whether rounds may wait for it.
 
     Attributes:
-        name: Name of the worker.
         incarnation: ID of this process, 16 bytes.
         secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
         requested_slot: Slot to request in the first hello, or None for any.
@@ -50,9 +49,7 @@ class Membership:
         self._withholds_ready = True
 
     def ready_messages(self, position: Position) -> list[WorkerMessage]:
-        """Return the message that the worker can join rounds from `position` (term and round), unless it is held
-        back.
-        """
+        """Return the message that the worker can join rounds from `position` on, unless it is held back."""
         self._has_pending_ready = self._withholds_ready
         return [] if self._withholds_ready else [Ready(position)]
 

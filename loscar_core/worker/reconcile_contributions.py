@@ -55,11 +55,9 @@ def reconcile(
 ) -> list[ModelUpdate]:
     """Return corrections for the local model after a download of the global model, so that each update counts once.
 
+    `anchor` already holds the download, and `contribution_log` is changed in place.
+
     Args:
-        contribution_log: This worker's sent updates; changed in place.
-        anchor: The worker's copy of the global model, with the download already applied.
-        incarnation: ID of this worker process.
-        seed: Seed of the run, which determines the coordinates of past rounds.
         residual_lost_round: Round after which a recovery last lost the server's error-feedback residual.
         predecessor: Set if this worker was resumed and its previous process may have contributed since the checkpoint.
 
@@ -89,7 +87,7 @@ def reconcile(
     if predecessor is not None and _predecessor_contributed(contribution_log, anchor, incarnation, predecessor):
         return [*updates, *regained, *discard_local_progress(contribution_log, anchor)]
     restored = _restore_lost_residual(contribution_log, anchor, seed, residual_lost_round)
-    if regained or restored or any(record.plan.kind is not RoundKind.FINAL for record, _, _ in corrections):
+    if regained or restored or any(correction.record.plan.kind is not RoundKind.FINAL for correction in corrections):
         contribution_log.mark_final_contributions_outdated()
     return [*updates, *regained, *restored]
 

@@ -12,7 +12,7 @@ from loscar_core.protocol.worker_identity import worker_id_of
 
 
 class Roster(tuple[bytes | None, ...]):
-    """The process ID of the worker in each slot (worker index) of the run, or None for a free slot.
+    """The process ID of the worker in each slot of the run, or None for a free slot.
 
     A roster is immutable, because committed rounds refer to it. Derived values are cached, so that the many workers of
     a simulation share one roster and do not each process every change.
@@ -21,7 +21,7 @@ class Roster(tuple[bytes | None, ...]):
     _last_change: tuple[RosterChange, Roster] | None = None
 
     def with_change(self, change: RosterChange) -> Roster:
-        """Return a new table of the process in each slot (worker index), with the reassignments in `change`.
+        """Return a new roster with the reassignments in `change`.
 
         Raises:
             MalformedMessageError: If a slot is out of range.
@@ -38,7 +38,7 @@ class Roster(tuple[bytes | None, ...]):
 
     @cached_property
     def slots_by_worker(self) -> Mapping[bytes, tuple[int, ...]]:
-        """The slots (worker indices) that the current and earlier processes of each worker hold, by worker ID."""
+        """The slots that the current and earlier processes of each worker hold, by worker ID."""
         slots: dict[bytes, tuple[int, ...]] = {}
         for slot, holder in enumerate(self):
             if holder is not None:

@@ -57,9 +57,7 @@ class JoinedRun:
         self.initialized = True
 
     def detect_restart(self, welcome: Welcome) -> None:
-        """Set `was_restarted` if the server's welcome shows a rollback or extension, and drop any older stop
-        request.
-        """
+        """Set `was_restarted` if the welcome shows a rollback or extension, and drop any older stop request."""
         self._next_config = None
         if self.config is None or not self.initialized or welcome.recovering:
             return

@@ -102,9 +102,7 @@ class WorkerStateMachine:
     A worker has one for each server. The module's docstring lists its components, which are public attributes.
 
     Args:
-        name: Name of the worker.
         incarnation: ID of this process, 16 bytes: random, or from `make_incarnation_id`.
-        layout: Layout of the model.
         vector: The model's parameters, flat float32. The array becomes `anchor` and is changed in place. Pass
             `UnreadParameters` to copy them only if they are needed.
         buffers: The model's buffers, flat float32.
@@ -114,13 +112,8 @@ class WorkerStateMachine:
         secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
         finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
         sizes: Sizes of the pieces in which a round is sent, which must equal the server's.
-        array_pool: Allocator for large arrays; a new one if None.
 
     Attributes:
-        anchor: The worker's copy of the global model.
-        contribution_log: The worker's recent updates, and whether the global model includes them.
-        snapshot_receiver: Downloads the global model after the worker has missed rounds.
-        transfers: Counts the advances of uploads and downloads.
         plan: Description of the open round; None while the worker is disconnected or no round is open.
         open_round: State of the open round; None if `plan` is None or announces the end of the run.
         bytes_down: Payload bytes of all aggregates that were received.
@@ -174,7 +167,7 @@ class WorkerStateMachine:
 
     @property
     def download_progress(self) -> float:
-        """Received fraction of the model download, or else of the open round's average. Any thread may read it."""
+        """Received fraction of the model download, or else of the open round's average."""
         snapshot = self.snapshot_receiver.incoming
         if snapshot is not None:
             return snapshot.filled / max(1, snapshot.values.size)
@@ -230,8 +223,7 @@ class WorkerStateMachine:
     def make_hello(self, *, was_cut: bool = False) -> Hello:
         """Discard the state of the previous stream, and return the first message of a new stream.
 
-        Args:
-            was_cut: Whether the previous stream led to the same server and broke just now.
+        Pass `was_cut` if the previous stream broke just now.
         """
         self.on_disconnect()
         self.transfers.on_new_stream()

@@ -33,7 +33,6 @@ class SyncSchedule:
         local_steps: Number of steps from a merge to the next snapshot (N), or None to decide by time.
         interval_s: Seconds from a merge to the next snapshot. Used if `local_steps` is None and `overlap_steps` is set.
         overlap_steps: Number of steps from a snapshot to the merge (Q), or None to merge when the aggregate arrives.
-        now: Current time in seconds.
 
     Attributes:
         in_flight_round: The round whose snapshot was taken and whose aggregate is not merged yet, or None.
@@ -58,13 +57,10 @@ class SyncSchedule:
         return self.local_steps is None and self.overlap_steps is None
 
     def drain(self) -> None:
-        """Set the local and overlap steps to 0 after training has ended, so that the worker joins each round at
-        once.
-        """
+        """Join each round at once from now on, because training has ended."""
         self.local_steps = self.overlap_steps = 0
 
     def on_step(self) -> None:
-        """Count an optimizer step."""
         self.steps_since_merge += 1
         self.steps_since_snapshot += 1
 
@@ -74,7 +70,6 @@ class SyncSchedule:
         Args:
             update: The oldest model update that is not merged yet, or None.
             opened: The open round, or None. If the worker has contributed to it, it becomes the round in flight.
-            now: Current time in seconds.
 
         Returns:
             The action. It is never WAIT if `update` is given.
@@ -91,11 +86,8 @@ class SyncSchedule:
             if self.in_final_round:
                 return TrainingAction.WAIT
             # With a fixed Q, the aggregate has to be merged at exactly that step, so training waits for it.
-            return (
-                TrainingAction.WAIT
-                if self.overlap_steps is not None and not self._needs_overlap_steps()
-                else TrainingAction.TRAIN
-            )
+            is_merge_due = self.overlap_steps is not None and not self._needs_overlap_steps()
+            return TrainingAction.WAIT if is_merge_due else TrainingAction.TRAIN
         if opened is not None and opened.plan.kind.ends_training:
             return TrainingAction.SNAPSHOT
         if opened is not None:
@@ -107,11 +99,8 @@ class SyncSchedule:
         if opened is not None:
             return TrainingAction.SNAPSHOT
         # The round is late. Only with fixed N and Q does training wait for it, to keep runs reproducible.
-        return (
-            TrainingAction.WAIT
-            if self.overlap_steps is not None and self.local_steps is not None
-            else TrainingAction.TRAIN
-        )
+        is_fixed = self.overlap_steps is not None and self.local_steps is not None
+        return TrainingAction.WAIT if is_fixed else TrainingAction.TRAIN
 
     def on_snapshot(self, plan: RoundPlan) -> None:
         """Record that the local model was copied to send an update for the round that `plan` describes."""

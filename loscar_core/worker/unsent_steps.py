@@ -3,6 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
+
+
+class _Portion(NamedTuple):
+    size: int
+    total_steps: int
 
 
 class UnsentSteps:
@@ -11,9 +17,6 @@ class UnsentSteps:
     Rounds visit the coordinates in turn, so a round covers the coordinates that have waited longest. A queue of
     (number of coordinates, step count) therefore replaces a count per coordinate. The result is exact if the rounds
     cover each coordinate once per cycle, and otherwise correct on average.
-
-    Args:
-        num_parameters: Number of parameters of the model.
     """
 
     def __init__(self, num_parameters: int) -> None:
@@ -33,7 +36,7 @@ class UnsentSteps:
 
     def restart(self, total_steps: int) -> None:
         """Treat all steps up to `total_steps` as sent."""
-        self._queue: deque[tuple[int, int]] = deque([(self._num_parameters, total_steps)])
+        self._queue = deque([_Portion(self._num_parameters, total_steps)])
 
     def on_included(self, count: int, total_steps: int) -> None:
         """Record that a round has included `count` coordinates as of step count `total_steps`."""
@@ -41,8 +44,8 @@ class UnsentSteps:
         while remaining > 0:
             size, steps = self._queue.popleft()
             if size > remaining:
-                self._queue.appendleft((size - remaining, steps))
+                self._queue.appendleft(_Portion(size - remaining, steps))
             remaining -= size
-        if self._queue and self._queue[-1][1] == total_steps:
-            count += self._queue.pop()[0]
-        self._queue.append((count, total_steps))
+        if self._queue and self._queue[-1].total_steps == total_steps:  # Keeps the queue short during a long step.
+            count += self._queue.pop().size
+        self._queue.append(_Portion(count, total_steps))

@@ -327,7 +327,7 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     pki: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(auth, "is_loopback", lambda host: host == "localhost")
-    servers = f"localhost:1,{free_address()}"  # The second address counts as remote.
+    servers = f"localhost:1;{free_address()}"  # The second address counts as remote.
 
     def join(**security: Any) -> None:
         loscar.join(servers, torch.nn.Linear(3, 2), network=loscar.NetworkOptions(connect_timeout_s=0, **security))

@@ -30,7 +30,7 @@ from loscar_core.server.recovery.source_selection import RecoverySource, Replica
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile_contributions
-from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
+from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord, Correction
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, RoundOpened, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
@@ -66,11 +66,11 @@ def no_inclusion(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
     def resolve(
         self: ContributionLog, entry: InclusionEntry | None, round_: int, term_history: TermHistory
-    ) -> list[tuple[ContributionRecord, int, int]]:
+    ) -> list[Correction]:
         todo = []
         for record in self.all_records():
             if record.plan.round > round_:
-                todo.append((record, 0, self.revert_outcome(record)))
+                todo.append(self.revert_outcome(record))
             else:
                 self.record_outcome(record, record.subtracted_mask, term_history.term_of(record.plan.round))
         return todo
@@ -83,11 +83,11 @@ def no_undo(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Keep the contributions to abandoned rounds subtracted instead of undoing them."""
     original = ContributionLog.revert_outcome
 
-    def keep(self: ContributionLog, record: ContributionRecord) -> int:
+    def keep(self: ContributionLog, record: ContributionRecord) -> Correction:
         mask = record.subtracted_mask
         original(self, record)
         record.subtracted_mask = mask
-        return 0
+        return Correction(record, subtract=0, add_back=0)
 
     patch.setattr(ContributionLog, "revert_outcome", keep)
     return MINORITY_COMMITS

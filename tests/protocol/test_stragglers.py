@@ -192,14 +192,14 @@ def test_async_update_lost_with_the_residual_counts_as_deferred() -> None:
     run.connect_all()
     run.drain()
     log = run.slow_worker.engine.contribution_log
-    counts = log.counts()
+    included, deferred = log.included, log.deferred
     run.kill_server()
     run.checkpoints.clear()
     run.start_server()
     run.connect_all()
     run.drain()
     assert run.machine.phase is ServerPhase.RUNNING, run.describe()
-    assert (log.included, log.deferred) == (counts["included"] - 1, counts["deferred"] + 1)
+    assert (log.included, log.deferred) == (included - 1, deferred + 1)
 
 
 @pytest.mark.slow

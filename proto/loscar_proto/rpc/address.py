@@ -19,6 +19,10 @@ from loscar_proto.rpc.join_url import (
 from loscar_proto.system.files import read_user_text
 from loscar_proto.system.sockets import describe_os_error
 
+SERVERS_METAVAR = "HOST:PORT[;…]"
+SERVERS_HELP = f"server address; separate shards with ; (default: LOSCAR_JOIN, else {DEFAULT_SERVER})"
+"""Describes the syntax of `parse_servers` to the user of a command."""
+
 
 def parse_address(text: str, option: str) -> tuple[str, int]:
     """Parse HOST:PORT or [IPV6]:PORT. Raises a `ConfigError` that names `option` if the address is malformed."""

@@ -73,7 +73,7 @@ def test_merging_copying_and_loading_need_little_device_memory(dtype: torch.dtyp
             view.update_values(
                 selection,
                 PreparedUpdate(
-                    ContributionsResolved(0), 0.0, selection, view.group_indices_by_flat_tensor(selection, values), keep
+                    ContributionsResolved(0), 0.0, selection, view.split_by_segment(selection, values), keep
                 ).apply_to,
             )
         assert bool(keep) <= merging.peak_bytes <= MAX_OVERHEAD * model[0].nbytes

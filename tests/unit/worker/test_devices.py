@@ -114,7 +114,7 @@ def test_selected_coordinates_are_read_and_updated_on_their_device(
         before = plain_vector(module)
         selected = reader.select(indices)
         copied = reader.gather(selected)
-        pieces = reader.group_indices_by_flat_tensor(selected, values)
+        pieces = reader.split_by_segment(selected, values)
         assert all(piece.device.type == "cpu" for piece in pieces), "pending values stay in host memory"
         reader.update_values(
             selected, lambda live, i, block, pieces=pieces: live * 0.5 + pieces[i][block].to(live.device)

@@ -82,7 +82,7 @@ def test_gather_and_update_match_plain_indexing(module: Mixed, count: int | None
     assert np.array_equal(view.gather(selected).values(), expected[indexer].numpy())
 
     values = rng.normal(size=dimension if count is None else count).astype(np.float32)
-    per_storage = view.group_indices_by_flat_tensor(selected, values)
+    per_storage = view.split_by_segment(selected, values)
     view.update_values(selected, lambda _, storage, block: per_storage[storage][block])
     expected[indexer] = torch.from_numpy(values)
     # Values are rounded once, when they are stored.
@@ -196,7 +196,7 @@ def test_all_selection_types_read_and_update_the_same_values(dtypes: tuple[torch
     assert np.array_equal(view.gather(selected).values(), plain[positions])
     copied = view.gather(selected)
     values = np.random.default_rng(1).normal(size=positions.size).astype(np.float32)
-    per_storage = view.group_indices_by_flat_tensor(selected, values)
+    per_storage = view.split_by_segment(selected, values)
     block_sizes: list[int] = []
 
     def add_values(live: Tensor, storage: int, block: slice) -> Tensor:
@@ -213,7 +213,7 @@ def test_all_selection_types_read_and_update_the_same_values(dtypes: tuple[torch
     assert sum(block_sizes) == positions.size
     assert max(block_sizes) <= block_size
     assert np.array_equal(copied.values(), plain[positions]), "the copy changed with the model"
-    per_storage = view.group_indices_by_flat_tensor(selected, plain[positions])
+    per_storage = view.split_by_segment(selected, plain[positions])
     view.update_values(selected, lambda _, storage, block: per_storage[storage][block])
     assert np.array_equal(view.read_parameters(), plain)
 

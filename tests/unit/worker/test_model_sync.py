@@ -329,7 +329,7 @@ def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
     assert np.shares_memory(replaced[1], InPlaceMethod.given[-1].anchor)
     assert anchor.checksums()[1] is not None
     view = InPlaceMethod.given[-1].anchor
-    (merged,) = FlatModel.group_indices_by_flat_tensor(worker.flat_model.select(slice(0, view.size)), view)
+    (merged,) = FlatModel.split_by_segment(worker.flat_model.select(slice(0, view.size)), view)
     assert not np.shares_memory(merged.numpy(), view), "pending aggregates are summed in place"
 
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
-from loscar_core.options import DEFAULT_SERVER, option
+from loscar_core.options import option
 from loscar_core.units import parse_bandwidth_limit
+from loscar_proto.rpc.address import SERVERS_HELP, SERVERS_METAVAR
 
 MAX_PROTOCOL_SLOTS = 1 << 32
 """Number of worker indices that the protocol can address. A server's own limit is --max-workers."""
@@ -27,12 +28,7 @@ class WorkerOptions:
         insecure: Whether the token may be sent to another machine without TLS.
     """
 
-    servers: str | None = option(
-        None,
-        f"server address; separate shards with ; (default: LOSCAR_JOIN, else {DEFAULT_SERVER})",
-        "HOST:PORT[;…]",
-        name="server",
-    )
+    servers: str | None = option(None, SERVERS_HELP, SERVERS_METAVAR, name="server")
     name: str | None = option(None, "worker name, unique in the run (default: host and process id)")
     slot: int | None = option(
         None,

@@ -79,14 +79,11 @@ class Communicator:
     """Owns the protocol engine for one server and connects it to the training thread.
 
     Args:
-        engine: The worker's protocol state machine.
         flat_model: The model. The I/O thread uses it to prepare indices, and writes to it only before training starts.
         send: Sends messages to the server. Called on the I/O thread.
         call_soon: Schedules a function on the I/O thread. Called by the training thread.
         call_later: Schedules a function on the I/O thread after a delay in seconds. Called on the I/O thread.
-        clock: Returns monotonic time in seconds.
         observer: Receives every contribution before it is sent.
-        condition: The lock of the mailbox.
 
     Attributes:
         mailbox: The work that is queued for the training thread.
@@ -115,7 +112,7 @@ class Communicator:
         self._call_later = call_later
         self._clock = clock
         self._observer = observer
-        self._last_selection: tuple[int, PreparedSelection] | None = None  # With the number of its round.
+        self._selection_by_round: dict[int, PreparedSelection] = {}  # Only of the last round that has opened.
         self._prefetcher: SnapshotPrefetcher | None = None
         self._awaiting_copies: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
         self._compactor = PendingUpdateCompactor(engine, self.mailbox)
@@ -153,12 +150,7 @@ class Communicator:
         self._call_soon(stage)
 
     def enable_prefetch(self, sync_interval_s: float | None) -> None:
-        """From the next round on, send model values that were copied in advance, so no round waits for a step.
-
-        Args:
-            sync_interval_s: Seconds from a round's opening until the values are sent, or None for the server's
-                setting.
-        """
+        """From the next round on, send model values that were copied in advance, so no round waits for a step."""
         self._prefetcher = SnapshotPrefetcher(
             self._engine,
             self._flat_model,
@@ -198,18 +190,14 @@ class Communicator:
     # --- Called on the I/O thread ---------------------------------------------------------------------------
 
     def publish_status(self) -> EngineStatus:
-        """Copy the protocol state machine's current state into `status`, which other threads read, and return it."""
+        """Copy the engine's current state into `status`, and return it."""
         self.status = make_status(self._engine)
         return self.status
 
     def deliver_to_training_thread(self, effects: Sequence[WorkerEffect]) -> None:
-        """Publish the protocol state, and queue the work that one server message causes for the training thread.
-
-        `effects` are the actions that the protocol state machine requests. They are queued atomically: the training
-        thread must not see an open round before the update that the round builds on, or the last update without the
-        end of the run.
-        """
+        """Publish the engine's state, and queue the `effects` of one server message for the training thread."""
         engine = self._engine
+        # Most messages are chunks without effects, for which building a status would be wasted.
         if effects or engine.plan is not self.status.plan or engine.run.welcome is not self.status.welcome:
             self.publish_status()
         items = [item for effect in effects if (item := self._prepare(effect)) is not None]
@@ -218,6 +206,8 @@ class Communicator:
         mailbox = self.mailbox
         prefetcher = self._prefetcher
         round_to_prefetch = None
+        # Queue everything under one lock. The training thread must not see an open round before the update that the
+        # round builds on, or the last update without the end of the run.
         with mailbox.modify():
             for item in items:
                 match item:
@@ -326,7 +316,7 @@ class Communicator:
         This polls instead of blocking, because a GPU can be several steps behind and the connection needs this thread.
         """
         self._awaiting_copies.append((copies, callback))
-        if len(self._awaiting_copies) == 1:
+        if len(self._awaiting_copies) == 1:  # Otherwise a poll is already scheduled.
             self.poll_host_copies()
 
     def _prepare(self, effect: WorkerEffect) -> PreparedUpdate | PendingRound | InitializeModel | RunEnded | None:
@@ -344,18 +334,16 @@ class Communicator:
                     effect if effect.long_absence else _without_arrays(effect),
                     now,
                     selection,
-                    old_anchor=model.group_indices_by_flat_tensor(selection, anchor),
-                    values=model.group_indices_by_flat_tensor(selection, new_anchor),
+                    old_anchor=model.split_by_segment(selection, anchor),
+                    values=model.split_by_segment(selection, new_anchor),
                     dtypes=[model.storages[segment.storage].dtype for segment in selection.segments],
                 )
             case ResetUpdate(indices, values):
                 selection = model.select(indices)
-                return PreparedUpdate(
-                    effect, now, selection, model.group_indices_by_flat_tensor(selection, values), keep=0.0
-                )
+                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep=0.0)
             case CorrectionUpdate(indices, values):
                 selection = model.select(indices)
-                return PreparedUpdate(effect, now, selection, model.group_indices_by_flat_tensor(selection, values))
+                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values))
             case ContributionsResolved():
                 return PreparedUpdate(effect, now, EMPTY_SELECTION)
             case InitializeModel():
@@ -382,15 +370,12 @@ class Communicator:
         else:
             selection = self._flat_model.select(announcement.indexer)
         # The aggregate of a top-k round has different coordinates than its snapshot.
-        self._last_selection = None if plan.is_top_k else (plan.round, selection)
+        self._selection_by_round = {} if plan.is_top_k else {plan.round: selection}
         return PendingRound(announcement, CopyRequest(selection, engine.array_pool, engine.anchor_reader(plan)))
 
     def _prepare_aggregate(self, aggregate: AggregateUpdate, now: float) -> PreparedUpdate:
         round_number = aggregate.plan.round
-        if self._last_selection is not None and self._last_selection[0] == round_number:
-            selection = self._last_selection[1]
-        else:
-            selection = self._flat_model.select(aggregate.indices)
+        selection = self._selection_by_round.get(round_number) or self._flat_model.select(aggregate.indices)
         update = _without_arrays(aggregate)
         staged = None if self._prefetcher is None else self._prefetcher.used_snapshots.get(round_number)
         if terms := self._encoded_merge_terms(aggregate):
@@ -398,7 +383,7 @@ class Communicator:
         merge = self._compute_merge(aggregate)
         if merge is None:
             return PreparedUpdate(update, now, EMPTY_SELECTION, staged_snapshot=staged)
-        values = self._flat_model.group_indices_by_flat_tensor(selection, merge.values)
+        values = self._flat_model.split_by_segment(selection, merge.values)
         if merge.keep and self._engine.memory_policy.stages_in_bfloat16:
             # The rounding error is not lost: it becomes part of the worker's unsent progress.
             values = [empty_bfloat16(tensor.numel(), self._engine.array_pool).copy_(tensor) for tensor in values]

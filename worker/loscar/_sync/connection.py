@@ -114,10 +114,7 @@ class ConnectionOptions:
 class Connection:
     """Connects a protocol engine to a server until the run ends, the worker leaves, or reconnecting fails.
 
-    Args:
-        engine: The worker's protocol state machine. Only this connection's event loop may use it.
-        options: Addresses, credentials and timeouts.
-        make_report: Returns the worker's counters for a heartbeat.
+    Only the event loop of `run` may use `engine`. `make_report` returns the worker's counters for a heartbeat.
 
     Attributes:
         address: The server's address. Any thread may replace it, which affects the next attempt.
@@ -346,12 +343,7 @@ class Connection:
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
 
     async def _run_stream(self, target: str, welcome_timeout_s: float) -> None:
-        """Run one stream on a new channel. Raise the error that ended it, unless this worker left.
-
-        Args:
-            target: The address or join URL to connect to.
-            welcome_timeout_s: How long to wait for the server's first message.
-        """
+        """Run one stream on a new channel. Raise the error that ended it, unless this worker left."""
         if self.engine.layout.num_parameters > CHECKSUM_BLOCK_SIZE:
             # The hello needs the checksums. Compute them in a thread, so that other sessions' heartbeats continue.
             await asyncio.to_thread(self.engine.anchor.checksums)
@@ -590,12 +582,7 @@ async def _raise_refusal(channel: grpc.aio.Channel, metadata: list[tuple[str, st
 
 
 def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
-    """Return whether a worker should try to connect again after this error.
-
-    Args:
-        error: The error that ended the stream.
-        has_joined: Whether the worker was already a member of the run, and therefore holds a copy of the global model.
-    """
+    """Return whether to connect again after `error`. A worker that `has_joined` holds a copy of the global model."""
     # If this server has an earlier term, its successor may soon have the address (rule R4 in proto/SPEC.md).
     if error.retriable or isinstance(error, RoundMismatchError):
         return True

@@ -41,7 +41,6 @@ SHORT_MESSAGE_BYTES = 2048
 
 
 def multi_rank_split_error() -> ConfigError:
-    """Return the error for an attempt to let the server split the data for a worker with several ranks."""
     return ConfigError("the server cannot split the data for several processes that are one worker").with_hint(
         "split the data with torch's DistributedSampler, or make each rank a separate worker with "
         "join(process_group=None)"
@@ -52,7 +51,6 @@ def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | 
     """Return the group of processes that form one worker, or None if this process is a worker by itself.
 
     Args:
-        model: The model, possibly wrapped in DistributedDataParallel.
         process_group: A group, None, or "auto" for the group of DistributedDataParallel or else the default group.
 
     Raises:
@@ -94,7 +92,6 @@ class RankBroadcast:
 
     Args:
         process_group: The ranks that form the worker. All of them must create this object.
-        flat_model: This rank's model.
         timeout_s: How long to wait for the other ranks to create theirs.
 
     Attributes:

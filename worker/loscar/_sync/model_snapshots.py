@@ -60,17 +60,12 @@ class SnapshotCopier:
         self._communicator.submit_snapshot(snapshot)
 
     def prefetch(self, time_slice_s: float, schedule: SyncSchedule, *, is_merging: bool) -> None:
-        """Start or continue copying the parameters that the I/O thread has requested for upcoming rounds.
-
-        Args:
-            time_slice_s: Seconds after which copying pauses until the next call.
-            schedule: Provides the step counts that are sent with the copies.
-            is_merging: Whether the model holds a partially merged update.
-        """
+        """Copy the parameters that the I/O thread has requested for upcoming rounds, for at most `time_slice_s`."""
         if self._prefetch_in_progress is None:
             requests = self._communicator.prefetch_requests
             if not requests:
                 return
+            # An update that is only partially merged has left the mailbox, but the copy may lack it.
             num_merged = self._communicator.mailbox.num_merged - (1 if is_merging else 0)
             self._prefetch_in_progress = self._copy_incrementally(requests, num_merged, schedule)
             self._num_step_boundaries = 0

@@ -122,10 +122,7 @@ class UnsentProgressTracker:
 class ModelSync:
     """Merges one server's updates into the model, and copies out the parameters that its rounds average.
 
-    Args:
-        flat_model: The part of the model that this server aggregates.
-        communicator: The I/O thread's side of the synchronization.
-        stats: The worker's step count and clock.
+    `flat_model` is the part of the model that this server aggregates.
 
     Attributes:
         round: Number of the last round that was merged into the model, or 0 before the first.
@@ -161,6 +158,10 @@ class ModelSync:
         return self.finished or (self._drain is not None and self._drain.is_drained)
 
     @property
+    def _is_ready_to_leave(self) -> bool:
+        return self._drain is not None and self._drain.leave_when_drained and self._drain.is_drained
+
+    @property
     def is_fully_merged(self) -> bool:
         """Whether the model includes every update that has arrived."""
         return not self.mailbox.updates and self._merge_in_progress is None
@@ -190,9 +191,7 @@ class ModelSync:
     def start_drain(self, *, leave_when_drained: bool) -> None:
         """Stop training, and send the local training that has not been averaged yet over the following rounds.
 
-        Args:
-            leave_when_drained: Whether to stop taking part once everything is sent. Pass False if the worker stays
-                connected, because rounds would wait for it.
+        Do not pass `leave_when_drained` if the worker stays connected afterward, because rounds would wait for it.
         """
         self.stop_stepping()
         self._drain = UnsentProgressTracker(
@@ -216,8 +215,8 @@ class ModelSync:
         """Merge received updates and copy out parameters for the open round, as far as is due before the next step.
 
         Returns:
-            An action, and the change counter of the I/O thread's queue. The action is TRAIN if the next step may be
-                taken or the run has finished. It is WAIT if the caller must first wait until that counter increases.
+            An action, and the mailbox's version. The action is TRAIN if the next step may be taken or the run has
+                finished. It is WAIT if the caller must first wait until that version increases.
         """
         mailbox = self.mailbox
         schedule = self.schedule
@@ -226,7 +225,7 @@ class ModelSync:
         # Allow one time slice per waiting update, so that merging keeps up with the rounds.
         backlog = len(mailbox.updates) + (self._merge_in_progress is not None)
         deadline_s = clock() + slice_s * max(1, backlog)
-        while not (self.finished or (self._drain is not None and self._drain.leave_when_drained and self.drained)):
+        while not (self.finished or self._is_ready_to_leave):
             mailbox.raise_if_failed()
             if self._merge_in_progress is not None:
                 if self.continue_merge(deadline_s):
@@ -276,7 +275,7 @@ class ModelSync:
         return True
 
     def merge_pending(self) -> int:
-        """Merge all queued updates into the model, even if not yet due, and return the queue's change counter."""
+        """Merge all queued updates into the model, even if not yet due, and return the mailbox's version."""
         while True:
             self.continue_merge()
             with self.mailbox.condition:

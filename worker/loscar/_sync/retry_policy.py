@@ -54,7 +54,6 @@ class RetryPolicy:
     Args:
         connect_timeout_s: Seconds to keep trying until a server first accepts the worker.
         server_timeout_s: Seconds to keep trying after the last progress.
-        clock: Returns a monotonic time in seconds.
 
     Attributes:
         num_connections: Number of streams on which a server has accepted the worker.
@@ -105,12 +104,6 @@ class RetryPolicy:
         is_training: bool = False,
     ) -> float:
         """Log a failed attempt at `target` unless it repeats earlier ones, and return the seconds until the next.
-
-        Args:
-            cause: The error that ended the attempt.
-            target: The address that was tried.
-            outcome: What the attempt achieved.
-            is_training: Whether the worker has begun to train.
 
         Raises:
             LoscarError: If the timeout has expired.

@@ -51,8 +51,6 @@ class RoundReporter:
         """Call the user's callback for a round whose average was just merged into the model.
 
         Args:
-            merged: The round's update.
-            status: The current protocol state.
             overlap_steps: Steps between copying the parameters and the merge, or None if the worker copied none.
             merge_s: Seconds for which the merge blocked the training thread.
         """

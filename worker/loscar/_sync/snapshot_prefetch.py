@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from loscar._sync.thread_mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
 from loscar._torch.flat_model import FlatModel
@@ -44,6 +45,11 @@ def canonical_round_plan(plan: RoundPlan, num_parameters: int, rounds_ahead: int
     """
     round_in_sweep = (plan.round + rounds_ahead - 1) % rounds_to_cover_model(num_parameters, plan.count) + 1
     return replace(plan, round=round_in_sweep, kind=RoundKind.TRAIN)
+
+
+class _MissedUpdate(NamedTuple):
+    sequence_number: int
+    plan: RoundPlan | None  # None if the update may affect any coordinate.
 
 
 class RoundRateEstimator:
@@ -86,11 +92,9 @@ class SnapshotPrefetcher:
     """Decides which parameters the training thread copies in advance, and sends them when their round opens.
 
     Args:
-        engine: The worker's protocol state machine.
         flat_model: The model, which is used only to prepare indices.
         contribute: Sends the copied values for a round.
         defer_to_training_thread: Passes on a round that cannot use values copied in advance.
-        call_later: Schedules a function after a delay in seconds.
         sync_interval_s: Seconds from a round's opening until the values are sent, or None for the server's setting.
 
     Attributes:
@@ -112,6 +116,7 @@ class SnapshotPrefetcher:
         self.used_snapshots: dict[int, StagedSnapshot] = {}
         self._engine = engine
         self._flat_model = flat_model
+        self._num_parameters = flat_model.layout.num_parameters
         self._contribute = contribute
         self._defer_to_training_thread = defer_to_training_thread
         self._call_later = call_later
@@ -119,14 +124,9 @@ class SnapshotPrefetcher:
         self._open_round: PendingRound | None = None  # None if the round was deferred to the training thread.
         self._awaiting_copy: RoundOpened | None = None  # The open round, while its contribution is due but unsent.
         self._staged: StagedSnapshot | None = None
-        # Sequence numbers and plans of the updates that `_staged` lacks. A plan of None may affect any coordinate.
-        self._missed_updates: list[tuple[int, RoundPlan | None]] = []
+        self._missed_updates: list[_MissedUpdate] = []  # The updates that `_staged` lacks.
         self._selections: dict[RoundPlan, PreparedSelection] = {}
         self._rate = RoundRateEstimator()
-
-    @property
-    def _num_parameters(self) -> int:
-        return self._engine.layout.num_parameters
 
     def prepare_selection(self, plan: RoundPlan, indices: Indexer | None = None) -> PreparedSelection:
         """Return the cached tensor indices of the coordinates that a round averages. Pass `indices` if known."""
@@ -160,18 +160,13 @@ class SnapshotPrefetcher:
         return pending
 
     def on_update(self, sequence_number: int, update: ModelUpdate) -> None:
-        """Record that the parameters copied in advance lack a newly queued update, which also ends the open round.
-
-        Args:
-            sequence_number: Total number of updates queued so far, including this one.
-            update: The queued update.
-        """
+        """Record that the staged copies lack the `sequence_number`-th update, which also ends the open round."""
         if isinstance(update, AggregateUpdate) and can_prefetch(update.plan):
             plan = canonical_round_plan(update.plan, self._num_parameters)
-            self._missed_updates = [missed for missed in self._missed_updates if missed[1] != plan]
-            self._missed_updates.append((sequence_number, plan))
+            self._missed_updates = [missed for missed in self._missed_updates if missed.plan != plan]
+            self._missed_updates.append(_MissedUpdate(sequence_number, plan))
         elif not isinstance(update, ContributionsResolved):
-            self._missed_updates.append((sequence_number, None))
+            self._missed_updates.append(_MissedUpdate(sequence_number, None))
         self.cancel_round()
 
     def on_staged_snapshot(self, staged: StagedSnapshot) -> None:
@@ -179,7 +174,7 @@ class SnapshotPrefetcher:
         previous, self._staged = self._staged, staged
         if previous is not None and staged.steps > previous.steps:
             self._rate.record_steps(staged.steps - previous.steps, staged.elapsed_s - previous.elapsed_s)
-        self._missed_updates = [missed for missed in self._missed_updates if missed[0] > staged.num_merged]
+        self._missed_updates = [missed for missed in self._missed_updates if missed.sequence_number > staged.num_merged]
         announcement = self._awaiting_copy
         self._contribute_if_staged()
         if announcement is not None:
@@ -223,7 +218,7 @@ class SnapshotPrefetcher:
         if announcement is None or staged is None:
             return
         plan = canonical_round_plan(announcement.plan, self._num_parameters)
-        missed_plans = [missed for _, missed in self._missed_updates]
+        missed_plans = [missed.plan for missed in self._missed_updates]
         is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in missed_plans)
         if is_outdated or plan not in staged.values:
             return

@@ -32,11 +32,8 @@ MIN_MTU_BYTES = 1200
 class StreamMonitor:
     """Collects the events of one stream.
 
-    Args:
-        engine: The worker's protocol state machine.
-        was_cut: Whether the previous stream led to the same address and was cut.
-
     Attributes:
+        was_cut: Whether the previous stream was cut.
     """
 
     def __init__(self, engine: WorkerStateMachine, *, was_cut: bool = False) -> None:

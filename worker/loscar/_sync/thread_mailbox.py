@@ -227,14 +227,11 @@ class Mailbox:
 
 
 MailboxVersions = Sequence[tuple[Mailbox, int]]
-"""Pairs of a queue from the I/O thread and the value of its change counter that the training thread last saw."""
+"""Mailboxes that share one condition, each with the version that the training thread last saw."""
 
 
 def wait_for_change(versions: MailboxVersions, timeout_s: float) -> float:
-    """Block until the I/O thread changes one of the queues or the timeout expires, and return the seconds waited.
-
-    `versions` pairs each queue with the last seen value of its change counter. All queues must share one condition.
-    """
+    """Block until the I/O thread changes one of the mailboxes, at most `timeout_s`, and return the seconds waited."""
     started = time.perf_counter()
     condition = versions[0][0].condition
     with condition:

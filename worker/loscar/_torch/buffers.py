@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -62,9 +62,6 @@ class BufferSync:
     """Reads and writes a model's synchronized buffers as one float32 vector.
 
     An integer that float32 cannot represent exactly is split into several elements of the vector, called digits.
-
-    Args:
-        refs: The buffers, in the order of the vector.
 
     Attributes:
         size: Number of elements in the vector.
@@ -182,7 +179,6 @@ def classify_tensors(
     tensor does not cause large ones to be sent. The order is the same on all workers.
 
     Args:
-        module: The model.
         extra_buffers: Names of further tensors that training changes.
         sizes: The limits on the size of synchronized tensors.
         sync_frozen: If False, tensors that are not always synchronized are neither synchronized nor compared.
@@ -225,11 +221,16 @@ def classify_tensors(
     return always_synced + synced, [ref for ref, _ in compared]
 
 
-def _iter_untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Tensor, bool]]:
-    """Yield (owning module, attribute name, full name, tensor, is_state) once for each untrained tensor.
+class _UntrainedTensor(NamedTuple):
+    owner: nn.Module
+    key: str
+    name: str
+    tensor: Tensor
+    is_state: bool  # True for buffers, counters and Keras variables, and False for frozen weights.
 
-    `is_state` is True for buffers, counters and Keras variables, and False for frozen weights.
-    """
+
+def _iter_untrained(module: nn.Module) -> Iterator[_UntrainedTensor]:
+    """Yield each tensor that no optimizer trains, and a tied tensor only once."""
     seen = {id(p) for p in module.parameters() if p.requires_grad}
     # Keras stores running means as parameters without gradients, in layers that are not submodules.
     layers: Iterable[Any] = getattr(module, "_flatten_layers", tuple)()
@@ -242,7 +243,7 @@ def _iter_untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Te
             # Quantized weights are integers too, but their dtypes are small enough for one digit.
             is_counter = tensor.dim() < 2 and FLOATS_PER_INTEGER_DTYPE.get(_dtype_name(tensor), 0) > 1
             is_state = key in owner._buffers or id(tensor) in variables or is_counter
-            yield owner, key, unwrapped_name(module, f"{prefix}.{key}".lstrip(".")), tensor, is_state
+            yield _UntrainedTensor(owner, key, unwrapped_name(module, f"{prefix}.{key}".lstrip(".")), tensor, is_state)
 
 
 def _as_real(tensor: Tensor) -> Tensor:

@@ -101,7 +101,7 @@ class FlatModel:
 
     Raises:
         ConfigError: If nothing is trainable, a dtype is unsupported, an extra buffer does not exist, or the model is
-            lazy, offloaded or sharded.
+            lazy, offloaded or split across processes.
     """
 
     def __init__(
@@ -207,11 +207,7 @@ class FlatModel:
     # --- selections -----------------------------------------------------------------------------------------
 
     def select(self, indices: Indices | slice | None) -> PreparedSelection:
-        """Convert coordinates of the model into indices of its flat tensors, for `gather` and `update_values`.
-
-        Args:
-            indices: An array of coordinates, a slice of coordinates, or None for all coordinates.
-        """
+        """Convert an array or a slice of coordinates, or all of them for None, into indices of the storages."""
         selected = slice(0, self.layout.num_parameters) if indices is None else indices
         coordinates = range(selected.start, selected.stop) if isinstance(selected, slice) else selected
         if self._first_coordinate:
@@ -254,12 +250,7 @@ class FlatModel:
         return PreparedSelection(len(coordinates), tuple(segments))
 
     def gather(self, selection: PreparedSelection, pool: ArrayPool | None = None) -> HostCopy:
-        """Copy the selected values to the host. On a GPU this only queues the copy; `HostCopy.values` waits for it.
-
-        Args:
-            selection: The coordinates to copy.
-            pool: Allocates the host memory.
-        """
+        """Copy the selected values to the host. On a GPU this only queues the copy; `HostCopy.values` waits for it."""
         copy = HostCopy(selection.size, pool or ArrayPool())
         for _ in self.gather_incrementally(selection, copy, lambda: False):
             pass
@@ -268,13 +259,7 @@ class FlatModel:
     def gather_incrementally(
         self, selection: PreparedSelection, out: HostCopy, should_pause: Callable[[], bool] = lambda: True
     ) -> Iterator[None]:
-        """Copy the selected values into `out`, yielding between chunks so that the caller can train in between.
-
-        Args:
-            selection: The coordinates to copy.
-            out: The destination.
-            should_pause: Returns whether to yield. It is called between two chunks.
-        """
+        """Copy the selected values into `out`. Yield between two chunks if `should_pause`, so the caller can train."""
         self.reattach_parameters()
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
@@ -288,7 +273,7 @@ class FlatModel:
                 out.add(values, chunk if segment.positions is None else index_for_chunk(segment.positions, chunk))
 
     @staticmethod
-    def group_indices_by_flat_tensor(selection: PreparedSelection, values: Floats) -> list[Tensor]:
+    def split_by_segment(selection: PreparedSelection, values: Floats) -> list[Tensor]:
         """Split the float32 values of the selected coordinates into one tensor per segment of `selection`.
 
         The tensors stay in host memory, because many merges can be pending and GPU memory is scarce.
@@ -298,7 +283,6 @@ class FlatModel:
 
     @property
     def has_float64(self) -> bool:
-        """Whether the model has float64 parameters."""
         return any(storage.dtype is torch.float64 for storage in self.storages)
 
     def read_chunks(self, selection: PreparedSelection) -> Iterator[tuple[Tensor, int, slice]]:
@@ -315,13 +299,7 @@ class FlatModel:
                 yield read_at(storage, index_for_chunk(segment.indices, chunk, storage.device)).float(), number, chunk
 
     def update_values(self, selection: PreparedSelection, update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
-        """Replace the selected values by a function of them, and add the same change to optimizers' copies of them.
-
-        Args:
-            selection: The coordinates to update.
-            update_fn: Takes a chunk's float32 values, the number of their segment in `selection`, and their
-                slice of that segment. Returns the new values on any device, and may compute them in place.
-        """
+        """Run `update_incrementally` without pausing."""
         for _ in self.update_incrementally(selection, update_fn, lambda: False):
             pass
 
@@ -335,8 +313,9 @@ class FlatModel:
     ) -> Iterator[None]:
         """Replace the selected values by a function of them, yielding between chunks so that the caller can train.
 
+        The same change is added to optimizers' copies of the values.
+
         Args:
-            selection: The coordinates to update.
             update_fn: Takes a chunk's float32 values, the number of their segment in `selection`, and their
                 slice of that segment. Returns the new values on any device, and may compute them in place.
             should_pause: Returns whether to yield. It is called between two chunks. Resuming checks all parameters,
@@ -356,6 +335,7 @@ class FlatModel:
                 with torch.no_grad():
                     before = read_at(storage, index).float()
                     shadows = list(self.shadow_weights.for_storage(segment.storage))
+                    # `update_fn` may work in place, but the shadows need the difference to the old values.
                     after = update_fn(before.clone() if shadows else before, number, chunk)
                     for shadow in shadows:
                         write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
@@ -397,19 +377,14 @@ class FlatModel:
     def load_parameters(self, values: Floats) -> None:
         """Overwrite all parameters, and optimizers' copies of them, with the flat float32 vector `values`."""
         selected = self.select(None)
-        tensors = self.group_indices_by_flat_tensor(selected, values)
+        tensors = self.split_by_segment(selected, values)
         self.update_values(selected, lambda live, index, chunk: copy_to_device(tensors[index][chunk], live.device))
         self.shadow_weights.reset_to_model(self.storages)
 
     def restore(self, vector: Floats | None, buffers: Floats) -> bool:
-        """Overwrite the parameters and buffers, even if the parameters were moved out of the flat tensors.
+        """Overwrite the buffers, and the parameters unless `vector` is None. Return whether any value changed.
 
-        Args:
-            vector: The float32 parameters, or None to leave the parameters unchanged.
-            buffers: The float32 buffers.
-
-        Returns:
-            Whether any value changed.
+        This also works if the parameters were moved out of the storages.
         """
         before = self.read_buffers()
         self.load_buffers(buffers)
@@ -461,7 +436,6 @@ class FlatModel:
         return copy
 
     def load_buffers(self, values: Floats) -> None:
-        """Overwrite the synchronized buffers with the flat float32 vector `values`."""
         self.buffers.load(values)
 
     def fingerprint_frozen_tensors(self) -> tuple[TensorSpec, ...]:
@@ -470,11 +444,7 @@ class FlatModel:
 
 
 def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -> StorageMap:
-    """Move parameters into one flat tensor per device and dtype, through the host because GPU memory may be short.
-
-    Args:
-        parameters: The parameters to move.
-        separate: Give each parameter its own tensor, without going through the host.
+    """Move parameters into one flat tensor per device and dtype, or with `separate` each into its own.
 
     Raises:
         RuntimeError: If the tensors cannot be allocated. The parameters then keep their values.
@@ -491,7 +461,7 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
         offsets.append((storage, start))
         sizes[storage] = start + p.numel()
     with torch.no_grad():
-        host_copies: dict[Tensor, Tensor] = {}
+        host_copies: dict[Tensor, Tensor] = {}  # A GPU may lack the memory for a second copy of the model.
         for p in parameters:
             if not separate and p.device.type not in ("cpu", "meta"):
                 host_copies[p] = p.detach().cpu()
@@ -542,7 +512,7 @@ def _independent_view(storage: Tensor, start: int, shape: torch.Size) -> Tensor:
 
 
 def _require_complete_model(module: nn.Module) -> None:
-    """Raise ConfigError if the model has uninitialized, offloaded or sharded tensors."""
+    """Raise ConfigError if the model has uninitialized, offloaded or distributed tensors."""
     tensors = [*module.named_parameters(), *module.named_buffers()]
     for name, tensor in tensors:
         if is_lazy(tensor):
@@ -555,7 +525,7 @@ def _require_complete_model(module: nn.Module) -> None:
     uses_fsdp = any("_fsdp_wrapped_module" in name for name, _ in module.named_modules())
     for name, parameter in module.named_parameters():
         if uses_fsdp or hasattr(parameter, "device_mesh"):  # A DTensor has a device mesh.
-            raise ConfigError(f"this process has only a part of parameter {name}: the model is sharded").with_hint(
+            raise ConfigError(f"this process has only a part of parameter {name}").with_hint(
                 "FSDP and DTensors are not supported; each process needs the whole model, as with "
                 "DistributedDataParallel"
             )

@@ -32,9 +32,7 @@ MAX_FINGERPRINT_VALUE = 1e15
 def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:
     """Describe each tensor, or each part of a quantized or sparse one, with a few numbers that summarize its values.
 
-    Args:
-        frozen: The tensors to describe.
-        previous: The result of an earlier call. A spec is reused if its tensor's sampled values have not changed.
+    A spec of an earlier call in `previous` is reused if its tensor's sampled values have not changed.
     """
     tensors = list(_iter_dense([(ref.spec.name, ref.tensor) for ref in frozen]))
     with torch.no_grad():
@@ -79,9 +77,7 @@ def _iter_dense(tensors: Sequence[tuple[str, Tensor | None]]) -> Iterator[tuple[
 def _fingerprint(tensor: Tensor, *, clean: bool = False) -> Tensor:
     """Return a tensor's L2 norm, a pseudo-random projection and a few values, as a float32 vector on its device.
 
-    Args:
-        tensor: A dense tensor of any shape.
-        clean: Whether to replace NaN, infinite and very large values first.
+    With `clean`, NaN, infinite and very large values are replaced first.
     """
     flat = tensor.reshape(-1)
     signs = _signs(tensor.device)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -17,21 +17,24 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.worker.effects import BFloat16Bits
 
 
+class PendingCopy(NamedTuple):
+    """A copy from a GPU into the pinned tensor `host`, which is complete once `event` has occurred."""
+
+    host: Tensor
+    event: Any
+    positions: StorageIndex
+
+
 class HostCopy:
     """A vector in host memory that is filled by possibly asynchronous copies from a device.
 
     Args:
-        size: Number of values.
-        pool: Allocates the memory.
         anchor: Returns the float32 values to subtract at the given positions. If it is given, only the differences are
             stored, in bfloat16, which halves the memory.
-
-    Attributes:
-        pending_copies: For each unfinished GPU copy: its pinned tensor, its completion event and its positions.
     """
 
     def __init__(self, size: int, pool: ArrayPool, anchor: Callable[[slice], Floats] | None = None) -> None:
-        self.pending_copies: list[tuple[Tensor, Any, StorageIndex]] = []
+        self.pending_copies: list[PendingCopy] = []
         self._anchor = anchor
         self._values = torch.from_numpy(pool.allocate(size)) if anchor is None else empty_bfloat16(size, pool)
 
@@ -48,7 +51,7 @@ class HostCopy:
             gpu = torch.get_device_module(values.device)
             event = gpu.Event()
             event.record(gpu.current_stream(values.device))
-            self.pending_copies.append((host, event, positions))
+            self.pending_copies.append(PendingCopy(host, event, positions))
         else:
             self._write(positions, values)
 
@@ -62,7 +65,7 @@ class HostCopy:
     @property
     def is_ready(self) -> bool:
         """Whether all copies have finished, so that `values` returns without blocking."""
-        return all(event.query() for _, event, _ in self.pending_copies)
+        return all(copy.event.query() for copy in self.pending_copies)
 
     def values(self) -> Floats:
         """Return the vector as float32. This waits for the device, so the training thread should avoid it."""

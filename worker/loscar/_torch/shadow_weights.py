@@ -42,7 +42,6 @@ class ShadowWeights:
     """Finds copies of the parameters in optimizer states, and stores them in flat tensors laid out like the model's.
 
     Args:
-        parameters: The model's trainable parameters.
         storage_offsets: For each parameter, the index of the flat tensor that holds it and its offset there.
     """
 
@@ -122,10 +121,7 @@ class ShadowWeights:
     def find_shadow_weights(self, storages: Sequence[Tensor], *, wait: bool = False) -> None:
         """Find new or reallocated copies of the weights in optimizer states. Call this before each merge.
 
-        Args:
-            storages: The flat tensors that hold the model's parameters.
-            wait: Whether to wait for a GPU to finish comparing new states with the parameters. Otherwise new copies
-                may miss one merge.
+        Without `wait`, a GPU may still be comparing a new state with the parameters, so a new copy may miss one merge.
         """
         for optimizer_id, optimizer in self._optimizers.items():
             state_keys = tuple(next((optimizer.state[p] for p in self._parameters if p in optimizer.state), ()))

@@ -98,10 +98,6 @@ class _ClampBounds:
 class WeightConstraints:
     """Notices that a loop edits its weights after the optimizer's step, and restores its constraints after a merge.
 
-    Args:
-        parameters: The trainable parameters.
-        trains_model: Returns whether an optimizer trains them.
-
     Attributes:
         edited_after: The optimizer after whose step the loop edits weights before it calls `Session.step`, or None.
     """
