@@ -58,6 +58,7 @@ def test_constants_of_other_modules_are_not_patched() -> None:
         "MIN_INCLUSION_TABLE_CAPACITY",
         "PROTOCOL_VERSION",
         "MAX_DOWNLOAD_RETRIES",
+        "TUNING_ROUNDS",
     }
     allowed |= {"ROUNDING", "FLAT_STORAGE_DEVICE_TYPES", "SYSTEM_BUNDLES"}
     directories = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "benchmarks", "examples", "docs"]

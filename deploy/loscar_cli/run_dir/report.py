@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from importlib import resources
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -65,14 +66,19 @@ def _replay(statuses: list[RunStatus]) -> dict[str, Any]:
     """Return the state that the dashboard would have after `statuses`, with run times in place of clock times."""
     now_s = 0.0
     history = StatusHistory(clock=lambda: now_s)
-    previous = statuses[0]
-    for status in statuses:
+    for previous, status in pairwise([RunStatus(), *statuses]):
         now_s = max(now_s, status.elapsed_s)  # A run that resumes from a checkpoint goes back in run time.
-        # The workers leave when the run finishes, and the final round distorts their shares of the work.
-        members = previous.members if status.phase == "finished" else status.members
-        previous = replace(status, members=members)
-        history.add(previous, now_s)
+        history.add(_with_last_workers(status, previous) if status.phase == "finished" else status, now_s)
     return history.since(0)
+
+
+def _with_last_workers(final: RunStatus, previous: RunStatus) -> RunStatus:
+    """Return the status of a finished run with the workers that have left since the `previous` status."""
+    members = {member.name: member for member in previous.members}
+    for member in final.members:
+        # The final round has hardly any steps, so it distorts the shares of the work.
+        members[member.name] = replace(member, work_fraction=members.get(member.name, member).work_fraction)
+    return replace(final, members=tuple(members.values()))
 
 
 def _render_page(state: dict[str, Any]) -> str:

@@ -6,6 +6,7 @@ import sys
 import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -94,15 +95,16 @@ def _train(label: str, args: Namespace, *, simulate: bool) -> RunResult:
     from loscar_lab.comparison import RunResult
     from loscar_lab.simulator.simulator import execute
 
-    print(f"training on {label}", file=sys.stderr if args.json else sys.stdout, flush=True)
     if simulate:
-        summary = execute(simulation_plan(args), args)
+        train = partial(execute, simulation_plan(args), args)
     else:
         plan = read_run_plan(args)
         check_task(plan)
         if args.download:
             download_task_data(args)
-        summary = execute_run(plan)
+        train = partial(execute_run, plan)
+    print(f"training on {label}", file=sys.stderr if args.json else sys.stdout, flush=True)
+    summary = train()
     if summary["stopped"] == "interrupted":
         raise InterruptedRunError(f"interrupted while training on {label}")
     return RunResult.from_summary(args.output, summary)

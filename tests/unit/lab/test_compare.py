@@ -16,7 +16,7 @@ from loscar._runner.trainer import Trainer
 from loscar.tasks import load_task
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.main import build_parser, main
-from loscar_cli.run_dir.reader import LossPoint, read_summary
+from loscar_cli.run_dir.reader import LossPoint, read_loss_curve, read_summary
 from loscar_core.errors import DivergedError
 from loscar_core.methods import parse_method
 from loscar_lab.commands.compare import fastest_machine_options
@@ -99,12 +99,14 @@ def test_interrupted_run_ends_the_comparison(
 
 
 @pytest.mark.slow
-def test_comparison_with_real_processes(tmp_path: Path, processes: Processes) -> None:
-    flags = ["--duration", "2s", "--link", "none", "--output", str(tmp_path / "out")]
+def test_real_runs_stop_when_the_global_model_reaches_the_target(tmp_path: Path, processes: Processes) -> None:
+    flags = ["--duration", "1m", "--target-loss", "0.6", "--link", "none", "--output", str(tmp_path / "out")]
     process = processes.loscar("compare", *TINY, *flags, PYTHONPATH=str(HARNESS))
     assert process.wait() == 0, process.err
     assert "× as fast as its fastest machine alone" in process.out
     for name, workers in (("fleet", 2), ("alone", 1)):
         summary = read_summary(tmp_path / "out" / name)
         assert summary is not None
-        assert (summary["workers"], summary["wall_seconds"] >= 2) == (workers, True)
+        assert (summary["workers"], summary["stopped"]) == (workers, "the target loss is reached")
+        reached = next(point for point in read_loss_curve(tmp_path / "out" / name) if point.loss <= 0.6)
+        assert summary["seconds_to_target"] == reached.elapsed_s

@@ -73,8 +73,13 @@ def test_page_contains_the_history_and_the_test_results(run_dir: Path) -> None:
 def test_workers_that_left_at_the_end_are_still_listed(run_dir: Path) -> None:
     metrics = run_dir / "metrics.jsonl"
     *earlier, last = metrics.read_text().splitlines()
-    metrics.write_text("\n".join([*earlier, json.dumps({**json.loads(last), "members": []}), ""]))
-    assert [member["name"] for member in report(run_dir)["members"]] == ["w0", "w1"]
+    final = json.loads(last)
+    final["members"] = [{**final["members"][1], "steps": 777, "work_fraction": 0.99}]
+    metrics.write_text("\n".join([*earlier, json.dumps(final), ""]))
+    left, stayed = report(run_dir)["members"]
+    assert (left["name"], stayed["name"]) == ("w0", "w1")
+    assert "777" in stayed["cells"]
+    assert stayed["work_fraction"] == json.loads(earlier[-1])["members"][1]["work_fraction"]
 
 
 def test_worker_name_cannot_inject_markup(run_dir: Path) -> None:
