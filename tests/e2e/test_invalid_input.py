@@ -217,7 +217,7 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
     [
         ("--server here", "server 'here': expected HOST:PORT"),
         ("--server=", "--server is empty: give a value or omit the option"),
-        ("--server 127.0.0.1:1,", "server '': expected HOST:PORT"),
+        ("--server 127.0.0.1:1;", "server '': expected HOST:PORT"),
         ("--partition by-size", "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'by-size'"),
         (
             "--partition dirichlet:-1",
