@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN, SELECTION_ALGORITHM_VERSION, derive_key, permute
 from loscar_core.selection.sweep import SWEEP_CODE, sweep_indices
-from loscar_core.selection.topk import top_k
 from loscar_core.units import ceil_div
 
 Indices = NDArray[np.int64]
@@ -57,10 +56,6 @@ class Selector:
     def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         """Return the number of coordinates of a round. Subclasses override this to avoid computing the selection."""
         return indexer_size(self.indexer(seed, round, num_parameters, count))
-
-    def choose_values_to_send(self, values: NDArray[np.float32], count: int) -> Indices:
-        """Return the ascending positions of the `count` values that a worker sends. Only top-k selectors have this."""
-        raise NotImplementedError
 
 
 class RandomSelector(Selector):
@@ -115,9 +110,6 @@ class TopKSelector(Selector):
 
     def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         return count
-
-    def choose_values_to_send(self, values: NDArray[np.float32], count: int) -> Indices:
-        return top_k(values, count)
 
 
 class AllSelector(Selector):

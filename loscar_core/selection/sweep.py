@@ -21,19 +21,14 @@ OFFSET_HASH_BITS: Final = 16
 """Width of the hash. With it, 32-bit arithmetic suffices for blocks of up to 2^16 coordinates."""
 
 
-def sweep_key(seed: int) -> tuple[int, int]:
-    """Return the multiplier and addend, in [0, 2^32), of the hash that picks each block's first sent coordinate."""
-    key = derive_key(seed, SWEEP_CODE, 0)
-    return key.multipliers[0], key.addends[0]
-
-
 def sweep_indices(blocks: range, block_size: int, seed: int, round: int) -> NDArray[np.int64]:
     """Return the one coordinate that a round selects in each block of `block_size` adjacent coordinates.
 
     `blocks` are the numbers of the blocks, and the result is an ascending int64 array. If the model's last block is
     incomplete, its coordinate may lie beyond the end of the model.
     """
-    multiplier, addend = sweep_key(seed)
+    key = derive_key(seed, SWEEP_CODE, 0)
+    multiplier, addend = key.multipliers[0], key.addends[0]
     coordinates = np.empty(len(blocks), np.int64)
     size = min(CACHE_BLOCK_SIZE, len(blocks))
     numbers = np.arange(size, dtype=np.uint32)

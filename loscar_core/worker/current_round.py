@@ -29,6 +29,7 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.topk_chunks import SparseBucket, encode_sparse_chunks
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indexer, as_indices, indexer_size
+from loscar_core.selection.topk import top_k
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import BFloat16Bits, RoundOpened
 from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
@@ -356,7 +357,7 @@ class TopKWorkerRound(WorkerRound):
     def _encode(self, delta: Floats | BFloat16Bits, template: Contribution, message_bytes: int) -> ContributionRecord:
         delta = _to_float32(delta)
         try:
-            chosen = self.plan.selection.selector.choose_values_to_send(delta, self.plan.count)
+            chosen = top_k(delta, self.plan.count)
         except NonFiniteError:
             require_finite(delta, "the model's progress")
             raise
