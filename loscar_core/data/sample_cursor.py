@@ -169,12 +169,14 @@ class DataCursor:
     A pass is one iteration of the data loader. It normally covers this worker's samples of one epoch.
 
     Attributes:
+        seed: Seed of the order in this run; this worker's own until the server has replied.
         epoch: Epoch of the current pass; -1 before the first pass.
         num_passes: Number of passes that have begun.
     """
 
     def __init__(self, spec: DataAssignment, batch_size: int) -> None:
         self.spec = spec
+        self.seed = spec.seed
         self.batch_size = batch_size
         self.epoch = -1
         self.num_passes = 0
@@ -292,6 +294,7 @@ class DataCursor:
         has_capacity = num_ranges <= MAX_REPORTED_RANGES - 2 * MAX_ASSIGNED_RANGES
         return replace(
             self.spec,
+            seed=self.seed,
             low_watermark=self._trained.low_watermark,
             trained=self._trained.begin_report(),
             assigned=tuple(assigned[:MAX_REPORTED_RANGES]),
@@ -301,6 +304,7 @@ class DataCursor:
     def on_reply(self, reply: DataAssignment) -> None:
         """Queue the samples that the server assigned in its reply to the last report."""
         queue = self._queue
+        self.seed = reply.seed
         self._trained.on_reply(reply.low_watermark)
         if queue.target_size:
             queue.ranges += reply.assigned

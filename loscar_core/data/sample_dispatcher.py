@@ -171,13 +171,15 @@ class DataDispatcher:
             )
         for setting, reported, expected in (
             ("length", report.length, dataset.spec.length),
-            ("seed", report.seed, dataset.spec.seed),
             ("kind", _kind_name(report), _kind_name(dataset.spec)),
         ):
             if reported != expected:
                 raise ConfigError(
                     f"dataset {report.name!r} has {setting} {reported} on this worker, but {expected} in the run"
-                ).with_hint("give all workers the same data and seed, and give each dataset a unique name")
+                ).with_hint("give all workers the same data, and give each dataset a unique name")
+        if report.low_watermark > dataset.spec.low_watermark:
+            # Only an earlier server can have sent this watermark, so the worker has the seed that the run has used.
+            dataset.spec = replace(dataset.spec, seed=report.seed)
         report = dataset.drop_implausible_sample_numbers(report)
         if report.name not in self._reported_names:
             self._reported_names.add(report.name)

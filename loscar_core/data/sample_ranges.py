@@ -39,9 +39,9 @@ class DataAssignment:
     """The assignment state of one dataset, used as a worker's report, as the server's reply and in checkpoints.
 
     Attributes:
-        name: Name of the dataset. All workers must agree on its `length`, `seed` and `is_itemized`.
+        name: Name of the dataset. All workers must agree on its `length` and `is_itemized`.
         length: Number of samples, or of items, in one epoch.
-        seed: Seed for shuffling each epoch.
+        seed: Seed for shuffling each epoch. The first report determines it, and workers adopt that of the reply.
         is_itemized: Whether the dataset consists of large items, such as files, that are assigned one at a time.
         low_watermark: All sample numbers below this one are trained.
         trained: In a report, the ranges above `low_watermark` that the worker has trained.

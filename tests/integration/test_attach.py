@@ -452,6 +452,25 @@ def train_step(processes: Processes) -> Iterator[Callable[[Tensor], None]]:
     assert status_of(server.address).epochs > 0, "the server has assigned data"
 
 
+def test_order_of_split_data_follows_the_seeds_of_the_script_and_the_run(processes: Processes) -> None:
+    def assigned_order(script_seed: int, run_seed: int, loader_seed: int | None = None) -> list[int]:
+        server = processes.server("--min-workers", "1", "--duration", "1h", "--seed", str(run_seed))
+        torch.manual_seed(script_seed)
+        model = nn.Linear(4, 1)
+        optimizer = SGD(model.parameters(), lr=0.01)
+        generator = None if loader_seed is None else torch.Generator().manual_seed(loader_seed)
+        order: list[int] = []
+        with loscar.attach(server.address, split_data=True):
+            for indices in DataLoader(range(32), 8, shuffle=True, generator=generator):  # type: ignore[arg-type, var-annotated]
+                order += indices.tolist()
+                optimizer.step()
+        return order[8:]  # The first batch is read before the script joins.
+
+    orders = [assigned_order(*seeds) for seeds in ((0, 0), (1, 0), (0, 1), (1, 1), (0, 0, 7))]
+    assert len(set(map(tuple, orders))) == len(orders)
+    assert assigned_order(0, 0) == orders[0]
+
+
 def test_loaders_of_equal_length_are_read_together_in_different_orders(train_step: Callable[[Tensor], None]) -> None:
     first, second = indexed_loader(64, 8), indexed_loader(64, 8)
     for left, right in ((first, second), (first, first)):

@@ -100,7 +100,7 @@ class AssignedBatchSampler:
             ranges = self._next_ranges()
             if not ranges:
                 return
-            yield [index for span in ranges for index in sample_indices(span, spec.length, spec.seed)]
+            yield [index for span in ranges for index in sample_indices(span, spec.length, cursor.seed)]
 
     def _next_ranges(self) -> list[SampleRange]:
         """Return the next batch as ranges of the shuffled dataset, waiting for the server if none are assigned."""

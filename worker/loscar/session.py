@@ -434,7 +434,7 @@ class Session:
         Args:
             length: Number of samples in the dataset. It must be equal on all workers.
             batch_size: Number of samples per batch on this worker.
-            seed: Seed for the order of the samples, which differs in each epoch. It must be equal on all workers.
+            seed: Seed for the order of the samples, which differs in each epoch. The first worker's seed applies.
             name: Identifies the dataset if the run uses several.
 
         Returns:
@@ -460,7 +460,7 @@ class Session:
 
         Args:
             length: Number of items. It must be equal on all workers.
-            seed: Seed for the order of the items, which differs in each epoch. It must be equal on all workers.
+            seed: Seed for the order of the items, which differs in each epoch. The first worker's seed applies.
             name: Identifies the dataset if the run uses several.
 
         Returns:

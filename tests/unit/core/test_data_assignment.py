@@ -267,7 +267,6 @@ def test_worker_that_reconnects_in_time_keeps_its_assignment() -> None:
     ("other", "text"),
     [
         (DataAssignment("data", 101), "length 101 on this worker, but 100 in the run"),
-        (DataAssignment("data", 100, seed=1), "seed 1 on this worker, but 0 in the run"),
         (DataAssignment("data", 100, is_itemized=True), "kind items on this worker, but batches in the run"),
     ],
 )
@@ -277,6 +276,26 @@ def test_dataset_that_differs_from_the_runs_is_rejected(other: DataAssignment, t
     server.send(2, Heartbeat(1, 0, data=(other,)))
     assert isinstance(server.error(2), ConfigError)
     assert text in str(server.error(2))
+
+
+def test_workers_adopt_the_seed_of_the_first_worker_even_after_a_restart() -> None:
+    def exchange(dispatcher: DataDispatcher, name: bytes, cursor: DataCursor) -> None:
+        cursor.on_reply(dispatcher.on_progress_report(name, cursor.make_report(), 0.0))
+
+    first, second, late = (DataCursor(DataAssignment("data", 100, seed), 4) for seed in (1, 2, 3))
+    dispatcher = DataDispatcher(LEASE_S)
+    exchange(dispatcher, b"first", first)
+    first.begin_loader_pass()
+    first.next_batch()
+    first.on_step()
+    exchange(dispatcher, b"first", first)
+    exchange(dispatcher, b"second", second)
+    assert (first.seed, second.seed) == (1, 1)
+
+    restarted = DataDispatcher(LEASE_S)  # It has no checkpoint, and a new worker reaches it first.
+    for name, cursor in ((b"late", late), (b"second", second), (b"late", late)):
+        exchange(restarted, name, cursor)
+    assert (second.seed, late.seed) == (1, 1)
 
 
 def test_empty_dataset_and_unbounded_ranges_are_rejected() -> None:

@@ -8,6 +8,7 @@ an optimizer step happens during it. Everything here runs in the training thread
 from __future__ import annotations
 
 import logging
+import random
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
@@ -35,13 +36,13 @@ class _Assignment:
 
     Attributes:
         name: The name at the server. It depends only on the loaders in use, so all workers choose the same.
-        seed: Seed of the order. Loaders that are read together, as for mixup, need different orders.
+        script_seed: The seed with which the script would have shuffled, when it first read such a dataset.
         in_use: Whether a pass is reading from it.
         batches_before_step: Batches that the last training pass read before its first step, including prefetching.
     """
 
     name: str
-    seed: int
+    script_seed: int
     in_use: bool = False
     batches_before_step: int = 0
 
@@ -78,7 +79,7 @@ class ServerAssignedSampler(Sampler[int]):
         return self._num_batches * self._batch_size
 
     def __iter__(self) -> Iterator[int]:
-        with self._splitter.reserve_dataset_name(len(self.dataset)) as assignment:
+        with self._splitter.reserve_dataset_name(len(self.dataset), _seed_of(self.original_sampler)) as assignment:
             yield from self._iter_pass(assignment)
 
     def _iter_pass(self, assignment: _Assignment) -> Iterator[int]:
@@ -122,7 +123,9 @@ class ServerAssignedSampler(Sampler[int]):
         session = self._splitter.get_session()
         assert session is not None
         length = len(self.dataset)
-        batches = session.batch_sampler(length, self._batch_size, seed=assignment.seed, name=assignment.name)
+        # The name gives different orders to loaders that are read together, as for mixup.
+        seed = random.Random(f"{session.status.seed} {assignment.script_seed} {assignment.name}").getrandbits(64)
+        batches = session.batch_sampler(length, self._batch_size, seed=seed, name=assignment.name)
         self._splitter.has_assigned = True
         yield from chain.from_iterable(batches.iter_across_epochs(num_batches, num_untrained))
 
@@ -159,15 +162,15 @@ class DataLoaderSplitter:
         return session is not None and not (session.finished or session.closed) and torch.is_grad_enabled()
 
     @contextmanager
-    def reserve_dataset_name(self, length: int) -> Iterator[_Assignment]:
-        """Reserve the name and seed under which a loader asks the server for samples of a dataset of this length.
+    def reserve_dataset_name(self, length: int, script_seed: int) -> Iterator[_Assignment]:
+        """Reserve the name under which a loader asks the server for samples of a dataset of this length.
 
         Loaders that are read at the same time get different names.
         """
         candidates = self._assignments.setdefault(length, [])
         if all(candidate.in_use for candidate in candidates):
             suffix = f", loader {len(candidates) + 1}" if candidates else ""
-            candidates.append(_Assignment(f"{length} samples{suffix}", seed=len(candidates)))
+            candidates.append(_Assignment(f"{length} samples{suffix}", script_seed))
         assignment = next(candidate for candidate in candidates if not candidate.in_use)
         assignment.in_use = True
         try:
@@ -238,6 +241,13 @@ def _shuffled_dataset(sampler: Any) -> Sized | None:
     elif any(cls.__name__ == "RandomSampler" for cls in type(sampler).__mro__):  # torchdata has a class of its own.
         dataset = None if getattr(sampler, "replacement", True) else getattr(sampler, "data_source", None)
     return dataset if isinstance(dataset, Sized) else None
+
+
+def _seed_of(sampler: Sampler[int]) -> int:
+    """Return the seed that determines the order of a sampler for which `_shuffled_dataset` returns a dataset."""
+    if isinstance(sampler, DistributedSampler):
+        return sampler.seed
+    return (getattr(sampler, "generator", None) or torch.default_generator).initial_seed()
 
 
 def _yields_each_index_once(sampler: Any) -> bool:

@@ -124,6 +124,7 @@ class ServerGroup:
             run_name=engine_status.run_name,
             run_id=engine_status.run_id.hex(),
             end_marker=config.end_marker(engine_status.run_id).hex(),
+            seed=config.seed,
             method=communicator.method,
             splits_work=config.split_work,
             joined_at_start=self._joined_at_start,

@@ -87,6 +87,7 @@ class SessionStatus:
         run_id: Identifier of the run, as 32 hexadecimal digits.
         end_marker: Hexadecimal ID that marks this run as completed. It changes if the run gets a higher limit or is
             rolled back.
+        seed: The server's `--seed`.
         method: The training method that the server has chosen for the run.
         splits_work: Whether the server assigns micro-batches, because it has `--steps` or `--split-work`.
         joined_at_start: Whether this worker joined before the first round was committed.
@@ -123,6 +124,7 @@ class SessionStatus:
     run_name: str
     run_id: str
     end_marker: str
+    seed: int
     method: Method
     splits_work: bool
     joined_at_start: bool
