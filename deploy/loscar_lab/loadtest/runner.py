@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 MAX_WORKERS = 1024
 PERCENTILES = (50, 95, 99)
 SAMPLE_INTERVAL_S = 0.1
+JOIN_INTERVAL_S = 0.01
+"""Time between the starts of two workers. A server rejects more than 200 joins per second."""
 NO_BUFFERS = np.empty(0, np.float32)
 
 
@@ -254,8 +256,11 @@ class LoadTest:
     async def _run_workers(self, targets: Sequence[str]) -> None:
         sampling = asyncio.create_task(self._sample_memory())
         self._workers = [SyntheticWorker(self, i) for i in range(len(targets))]
-        tasks = [asyncio.create_task(w.run(t)) for w, t in zip(self._workers, targets, strict=True)]
+        tasks = []
         try:
+            for worker, target in zip(self._workers, targets, strict=True):
+                tasks.append(asyncio.create_task(worker.run(target)))
+                await asyncio.sleep(JOIN_INTERVAL_S)
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
             for task in done:
                 task.result()
