@@ -33,7 +33,8 @@ up down: export COMPOSE_PROJECT_NAME ?= loscar
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
 
-test: lint
+test: $(VENV)/test.stamp
+	$(MAKE) --no-print-directory --jobs 2 --old-file $< lint $(VENV)/bytecode.stamp
 	$(PYTEST) -m "not slow and not long" $(ARGS)
 
 lint: $(VENV)/test.stamp
@@ -41,7 +42,7 @@ lint: $(VENV)/test.stamp
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache --no-logo
-	$(BIN)/mypy --num-workers 2
+	$(BIN)/mypy
 
 # Expands to nothing if NAME is one of the given names, and otherwise stops make.
 check-name = $(if $(and $(filter 1,$(words $(NAME))),$(filter $1,$(NAME))),,\
@@ -147,9 +148,11 @@ docs: $(VENV)/docs.stamp
 proto: $(PROTO_VENV)/stamp
 	$(PROTO_VENV)/bin/python proto/generate.py $(GENERATED)
 
+# With the pip that comes with Python 3.11, the installation takes more than twice as long as with a current one.
 $(VENV)/bin/python:
 	$(PYTHON) -c 'import sys; sys.exit("loscar needs Python 3.10 or newer, this is " + sys.version.split()[0] if sys.version_info < (3, 10) else 0)'
 	$(PYTHON) -m venv $(VENV)
+	$@ -m pip install --quiet --no-compile 'pip>=26'
 
 $(VENV)/worker.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable '.[lab]'
@@ -158,6 +161,13 @@ $(VENV)/worker.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 $(VENV)/test.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable '.[test]'
 	touch $@ $(VENV)/worker.stamp
+
+# Compile the tests and what they import once, while mypy runs. Otherwise all test processes would do so at the same time.
+# Errors are left for the tests to report.
+$(VENV)/bytecode.stamp: $(VENV)/test.stamp
+	$(BIN)/python -m pytest --collect-only >/dev/null 2>&1 || true
+	$(BIN)/python -c 'import torch._dynamo' >/dev/null 2>&1 || true
+	touch $@
 
 $(VENV)/dev.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable '.[dev]'
