@@ -162,11 +162,11 @@ $(VENV)/test.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable '.[test]'
 	touch $@ $(VENV)/worker.stamp
 
-# Compile the tests and what they import once, while mypy runs. Otherwise all test processes would do so at the same time.
-# Errors are left for the tests to report.
+# Compile the tests, their imports and the Numba codecs once, while mypy runs. Otherwise all test processes would do so
+# at the same time. Errors are left for the tests to report.
 $(VENV)/bytecode.stamp: $(VENV)/test.stamp
 	$(BIN)/python -m pytest --collect-only >/dev/null 2>&1 || true
-	$(BIN)/python -c 'import torch._dynamo' >/dev/null 2>&1 || true
+	$(BIN)/python -c 'import torch._dynamo, loscar_core.compression.kernels' >/dev/null 2>&1 || true
 	touch $@
 
 $(VENV)/dev.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python

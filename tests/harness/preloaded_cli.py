@@ -29,6 +29,7 @@ MODULES = (
     *("loscar._runner.process", "loscar.metrics", "loscar.optim.mixvr", "loscar.tasks.registry"),
     *("loscar_server.process", "loscar_server.metrics", "loscar_cli.launch.local", "loscar_cli.monitor.display"),
     *("loscar_cli.monitor.dashboard.app", "loscar_cli.monitor.prometheus", "torch.optim", "uvloop"),
+    *("loscar_cli.main", "loscar_cli.commands.server", "loscar_cli.commands.worker", "numpy.random", "threadpoolctl"),
 )
 
 
@@ -107,6 +108,15 @@ def run_command(request: dict[str, Any]) -> NoReturn:
     os._exit(code)
 
 
+def kill_on_disconnect(connection: socket.socket, pid: int) -> None:
+    """Kill the command if the test process dies while the command is running."""
+    select.select([connection], [], [])
+    with contextlib.suppress(ChildProcessError):
+        # The client also disconnects after it has read the exit code. By then the pid may belong to another process.
+        if os.waitpid(pid, os.WNOHANG) == (0, 0):
+            os.kill(pid, signal.SIGKILL)
+
+
 def serve(path: str) -> None:
     """For each connection, fork a supervisor that forks the command and waits for it to exit."""
     with socket.socket(socket.AF_UNIX) as listening:
@@ -129,12 +139,8 @@ def serve(path: str) -> None:
         pid = os.fork()
         if pid:
             connection.sendall(f"{pid}\n".encode())
-            ended, status = 0, 0
-            while not ended:
-                if select.select([connection], [], [], 0.03)[0]:  # The test process has died.
-                    os.kill(pid, signal.SIGKILL)
-                    os._exit(1)
-                ended, status = os.waitpid(pid, os.WNOHANG)
+            threading.Thread(target=kill_on_disconnect, args=(connection, pid), daemon=True).start()
+            _, status = os.waitpid(pid, 0)
             connection.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())
             os._exit(0)
     run_command(request)

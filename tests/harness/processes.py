@@ -32,13 +32,15 @@ DEADLINE_S = 45.0
 def wait_until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
     """Poll `condition` until it returns a true value, and return that value."""
     end = time.monotonic() + deadline_s
+    pause_s = 0.002
     while True:
         value = condition()
         if value:
             return value
         if time.monotonic() > end:
             raise AssertionError(f"not within {deadline_s:g} s: {what}")
-        time.sleep(0.02)
+        time.sleep(pause_s)
+        pause_s = min(1.2 * pause_s, 0.02)  # Most waits are short, and the long ones should not keep a core busy.
 
 
 @cache

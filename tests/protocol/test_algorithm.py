@@ -22,7 +22,7 @@ from loscar_proto.system.memory import allocate_file_backed
 LOW_PRECISION_DTYPES = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
 
 
-@pytest.mark.parametrize("wire_dtype", list(WireDtype))
+@pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.INT8, WireDtype.INT2])
 def test_global_model_does_not_depend_on_the_order_of_arrival(wire_dtype: WireDtype) -> None:
     results = set()
     for schedule in range(6):

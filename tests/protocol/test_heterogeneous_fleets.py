@@ -36,10 +36,13 @@ FLEETS = {
     "pauses": Fleet((1, 1), pause=(0.1, 0.8)),
     "leaves": Fleet((1, 1), leaves_at=0.2),
 }
+FAST_FLEETS = ("one slow", "pauses", "leaves")
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", pytest.param("adam", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("fleet", FLEETS)
+@pytest.mark.parametrize(
+    "fleet", [name if name in FAST_FLEETS else pytest.param(name, marks=pytest.mark.slow) for name in FLEETS]
+)
 def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: str, optimizer: str) -> None:
     run = FaultyFleet(task(optimizer), FLEETS[fleet])
     assert run.loss() <= 1.01 * loss_alone(optimizer)
@@ -131,10 +134,10 @@ def creeping(index: int, progress: float) -> float:
     ("fault", "speeds", "link"),
     [
         (burst, [1, 1], LINK),
-        (burst, [1, 0.25], LINK),
+        pytest.param(burst, [1, 0.25], LINK, marks=pytest.mark.slow),
         (burst, [1, 1], f"{SLOW_LINK};{LINK}"),
         (lasting, [1, 0.25], LINK),
-        (lasting, [0.25, 1], LINK),
+        pytest.param(lasting, [0.25, 1], LINK, marks=pytest.mark.slow),
         (from_the_start, [1, 1], LINK),
         (creeping, [1, 1, 1], LINK),
     ],
@@ -211,7 +214,7 @@ def test_healthy_runs_do_not_trigger_the_guard(case: str) -> None:
     assert not run.logged(ALARM)
 
 
-@pytest.mark.parametrize("link", [LINK, f"{LINK};{LINK};{SLOW_LINK}"], ids=["synchronous", "with a straggler"])
+@pytest.mark.parametrize("link", [pytest.param(LINK, marks=pytest.mark.slow), f"{LINK};{LINK};{SLOW_LINK}"], ids=["synchronous", "with a straggler"])
 def test_outer_step_lowers_the_loss(link: str) -> None:
     runs = [FaultyFleet(task("adam"), [1, 1, 1], link=link, config={"outer_step": mode}) for mode in OuterStepMode]
     default, without = (run.loss() for run in runs)

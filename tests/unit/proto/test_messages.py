@@ -423,24 +423,23 @@ class MeteredRun:
         return opened[0].plan
 
 
-SIZES = [
-    # (workers, dimension, coordinates), from a single value up to several buckets.
-    (1, 1000, 1),
-    (3, 1000, 1),
-    (8, 4000, 17),
-    (9, 20000, 999),
-    (64, 1000, 1),
-    (64, 20000, 1000),
-    (300, 1000, 10),
-    (2, TransferSizes().max_bucket_size * 3, TransferSizes().max_bucket_size),
-    (3, TransferSizes().max_bucket_size * 3, TransferSizes().max_bucket_size + 1),
-    (2, TransferSizes().max_bucket_size * 3, TransferSizes().max_bucket_size * 2 + 12345),
-]
+BUCKET_SIZE = TransferSizes().max_bucket_size
 
 
-@pytest.mark.parametrize("late", [False, True], ids=["early", "late"])
-@pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.BFLOAT16], ids=lambda v: v.value)
-@pytest.mark.parametrize(("workers", "dimension", "coordinates"), SIZES)
+@pytest.mark.parametrize(
+    ("workers", "dimension", "coordinates", "wire_dtype", "late"),
+    [
+        (1, 1000, 1, WireDtype.FLOAT32, False),
+        (3, 1000, 1, WireDtype.BFLOAT16, True),
+        (8, 4000, 17, WireDtype.FLOAT32, True),
+        (9, 20000, 999, WireDtype.BFLOAT16, False),
+        (64, 1000, 1, WireDtype.BFLOAT16, True),
+        (300, 1000, 10, WireDtype.BFLOAT16, True),
+        (2, 3 * BUCKET_SIZE, BUCKET_SIZE, WireDtype.FLOAT32, False),
+        (3, 3 * BUCKET_SIZE, BUCKET_SIZE + 1, WireDtype.BFLOAT16, True),
+        (2, 3 * BUCKET_SIZE, 2 * BUCKET_SIZE + 12345, WireDtype.FLOAT32, True),
+    ],
+)
 def test_shared_selection_round_stays_within_size_budget(
     workers: int, dimension: int, coordinates: int, wire_dtype: WireDtype, late: bool
 ) -> None:

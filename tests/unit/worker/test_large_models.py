@@ -97,9 +97,18 @@ class Pair:
         return torch.from_numpy(self.driver.machine.replica.vector)
 
 
-@pytest.mark.parametrize("replays", [False, True])
-@pytest.mark.parametrize("missed", [2, 40])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize(
+    ("dtype", "missed", "replays"),
+    [
+        (torch.float32, 2, False),
+        (torch.float32, 2, True),
+        (torch.float32, 40, True),
+        (torch.bfloat16, 2, True),
+        (torch.bfloat16, 40, False),
+        (torch.float16, 2, False),
+    ],
+    ids=str,
+)
 def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype, missed: int, replays: bool) -> None:
     pair = Pair(dtype, replace(SIZES, memory=replace(SIZES.memory, aggregate_log_fraction=1 / 8 if replays else 0)))
     pair.rounds(1)

@@ -158,6 +158,15 @@ class InMemoryCluster:
             worker.advance_until_trainable()
         self.deliver()
 
+    def finish(self) -> None:
+        """Let the workers take turns until all have finished."""
+        for _ in range(1500):
+            if all(worker.finished for worker in self.workers):
+                return
+            for worker in self.workers:
+                self.step(worker)
+        raise AssertionError("the run does not end")
+
     def deliver(self) -> None:
         waiting, self.timers = self.timers, []
         for due_s, callback in waiting:
@@ -198,17 +207,15 @@ def test_snapshot_is_not_used_for_the_same_round_with_another_plan() -> None:
     assert worker.engine.contribution_log.outstanding == 0
 
 
-def run_with_server_crash(bench: InMemoryCluster, turns: int) -> None:
+def run_with_server_crash(bench: InMemoryCluster) -> None:
     """Complete a run in which each worker trains its own coordinates and the server crashes once."""
     for i, worker in enumerate(bench.workers):
         worker.trained_slice = slice(10 * i, 10 * i + 10)
     bench.deliver()
-    for turn in range(turns):
-        if turn == 40:
-            bench.start_server()
-        for worker in bench.workers:
-            bench.step(worker)
-    assert all(worker.finished for worker in bench.workers)
+    for worker in bench.workers * 40:
+        bench.step(worker)
+    bench.start_server()
+    bench.finish()
 
 
 @pytest.mark.parametrize(
@@ -220,7 +227,7 @@ def test_models_of_every_dtype_end_with_the_mean_progress(density: float, local_
     dtypes = torch.float32, torch.bfloat16, torch.float16, torch.float64
     rounds = 60 if local_steps else 300  # Without a fixed step count, rounds follow each other faster.
     bench = InMemoryCluster(4, dtypes=dtypes, density=density, local_steps=local_steps, rounds=rounds)
-    run_with_server_crash(bench, turns=1000)
+    run_with_server_crash(bench)
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned.min() > 10 * STEP_SIZE
     for worker in bench.workers:
@@ -261,10 +268,7 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     assert not any(copies.values for copies in slow.communicator._prefetcher.used_snapshots.values()), (
         "snapshots were kept after their contribution"
     )
-    for _ in range(1000):
-        for worker in bench.workers:
-            bench.step(worker)
-    assert all(worker.finished for worker in bench.workers)
+    bench.finish()
     assert max(record.overlap_steps for record in slow.records) <= 2
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     for worker in bench.workers:
@@ -389,7 +393,7 @@ def test_nothing_is_lost_while_a_gpu_lags_behind_its_host(
     monkeypatch.setattr(HostCopy, "is_ready", property(arrived))
     monkeypatch.setattr(HostCopy, "values", values)
     bench = InMemoryCluster(3, density=0.25, local_steps=local_steps, rounds=60, wire_dtype=WireDtype.FLOAT32)
-    run_with_server_crash(bench, turns=1500)
+    run_with_server_crash(bench)
     assert len(polls) > 60
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned[:30].min() > 10 * STEP_SIZE
@@ -418,7 +422,7 @@ def test_large_model_ends_with_the_mean_progress(
         sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=very_large_size)),
         **config,
     )
-    run_with_server_crash(bench, turns=1500)
+    run_with_server_crash(bench)
     plans = [entry.plan for entry in bench.machine.handler.aggregator.replica.history.last(306)]
     assert {plan.selection for plan in plans} == {SelectionKind.RANGE}
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
@@ -442,9 +446,7 @@ def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
         bench.step(worker)
     waiting = {values.dtype for update in slow.mailbox.updates for values in update.values}
     assert waiting == {torch.bfloat16, torch.float32}, "single averages are bfloat16, and their sums float32"
-    for _ in range(1000):
-        for worker in bench.workers:
-            bench.step(worker)
+    bench.finish()
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned.min() > 10 * STEP_SIZE
     for worker in bench.workers:
