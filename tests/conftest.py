@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import gc
 import os
 import signal
 import subprocess
@@ -11,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import psutil
 import pytest
@@ -25,6 +26,11 @@ sys.path.insert(0, str(Path(__file__).parent / "protocol"))
 sys.path.insert(0, str(Path(__file__).parent / "protocol" / "fuzz"))
 
 from processes import Processes
+
+if TYPE_CHECKING:
+    from audited_workers import AuditedWorkers
+
+pytest.register_assert_rewrite("audited_workers")
 
 # A commit must get the same verdict every time. `make test-all` draws new examples in each run.
 settings.register_profile("reproducible", derandomize=True)
@@ -61,14 +67,26 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
 
 
 @pytest.fixture
-def no_earlier_optimizers() -> None:
-    """Keep `loscar.attach`, which joins the models of all live optimizers, from finding those of earlier tests."""
-    from torch.optim import Optimizer
+def crew(tmp_path: Path) -> Iterator[AuditedWorkers]:
+    """Audited workers in this process, whose sessions are closed when the test ends."""
+    from audited_workers import AuditedWorkers  # Tests that need no PyTorch should not wait for its import.
 
-    from loscar._attach.attach import _optimizer_groups
-    from loscar._attach.model_discovery import live_instances
+    with contextlib.closing(AuditedWorkers(tmp_path)) as workers:
+        yield workers
 
-    _optimizer_groups.update(dict.fromkeys(live_instances(Optimizer), object()))
+
+@pytest.fixture
+def no_earlier_optimizers(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Keep `loscar.attach`, which joins the models of all live optimizers, from finding those of earlier tests.
+
+    All existing objects are frozen and stay so, which also spares `attach` several searches of a very large heap.
+    """
+    unfreeze = gc.unfreeze
+    gc.freeze()
+    monkeypatch.setattr(gc, "unfreeze", lambda: None)
+    monkeypatch.setattr(gc, "get_freeze_count", lambda: 0)
+    yield
+    unfreeze()
 
 
 def crash_log_path(workerinput: dict[str, Any]) -> Path:

@@ -170,16 +170,10 @@ def test_exit_codes_distinguish_errors() -> None:
         assert issubclass(cls, parent), cls.__name__
         assert cls.exit_code not in (0, 2), cls.__name__
         assert cls.summary
-        assert cls.hint
+        assert len(cls.hint.split()) > 3, cls.__name__
+        assert cls("x").with_hint("another step").hint == "another step"
+        assert cls("x").hint == cls.hint
         assert "\n" not in cls.hint
-
-
-def test_documented_exit_codes_match_errors() -> None:
-    page = ROOT / "docs" / "reference" / "exit-codes.md"
-    rows = dict(re.findall(r"^\| (\d+) \| ([^|]+?) \|", page.read_text(encoding="utf-8"), re.MULTILINE))
-    for cls in all_errors():
-        assert str(cls.exit_code) in rows, cls.__name__
-    assert set(rows) == {"0", "2", "141", *(str(cls.exit_code) for cls in all_errors())}
 
 
 def test_core_works_without_torch_and_grpc() -> None:

@@ -28,7 +28,6 @@ from loscar_core.errors import (
     ConnectError,
     PortInUseError,
     ResourceError,
-    all_errors,
 )
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.address import check_port_free, parse_address
@@ -277,14 +276,3 @@ def test_ctrl_c_during_a_lazy_import_is_not_lost(
     assert (process.out.split(), process.err) == ([module], "")
     assert not descendants(process.pid)
     assert not any(tmp_path.glob("runs/*/logs/*"))
-
-
-# --- All errors ---
-
-
-def test_every_error_has_a_summary_and_a_hint() -> None:
-    for error in all_errors():
-        assert error.summary, error.__name__
-        assert len(error.hint.split()) > 3, error.__name__
-        assert error("x").with_hint("another step").hint == "another step"
-        assert error("x").hint == error.hint

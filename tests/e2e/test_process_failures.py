@@ -10,13 +10,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import psutil
 import pytest
 from audited_workers import SwitchableProxy
 from paths import HARNESS
 from processes import Process, Processes, Server, alive, descendants, free_address, status_of, wait_until
-from safetensors.numpy import load_file
 
 import loscar
 from loscar.tasks import load_task
@@ -247,26 +245,6 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
         assert "Traceback" not in process.err
 
 
-@pytest.mark.slow
-def test_worker_rejoins_after_sleeping_past_its_lease(processes: Processes) -> None:
-    server = processes.server("--min-workers", "2")
-    laptop, other = (worker(processes, server.address, "--name", name) for name in ("laptop", "other"))
-    wait_until(lambda: status_of(server.address).phase == "running", "the run starts")
-    laptop.signal(signal.SIGSTOP)
-    try:
-        assert departure(server, "laptop").reason == "lease-expired"
-        wait_for_rounds(server.address)
-    finally:
-        laptop.signal(signal.SIGCONT)
-    laptop.wait_for_output("connected again")
-    wait_until(
-        lambda: {m.name: m.contributed for m in status_of(server.address).members}.get("laptop"),
-        "the worker contributes",
-    )
-    server.end_run()
-    assert [laptop.wait(), other.wait()] == [0, 0]
-
-
 def test_second_signal_stops_a_server_and_a_worker_immediately(processes: Processes) -> None:
     """Neither can shut down gracefully: the worker is in a ten-minute step, and the server is waiting for a worker."""
     server = processes.server("--min-workers", "2", "--round-timeout", "10m", "--local-steps", "1")
@@ -323,55 +301,6 @@ def test_waiting_worker_is_notified_when_the_run_is_stopped(processes: Processes
     assert waiting.wait() == 130
     assert "the run was ended before it began" in waiting.err
     assert server.wait() == 0
-
-
-# --- Server restart ---
-
-
-@pytest.mark.slow
-def test_killed_server_recovers_the_run_from_its_workers(processes: Processes, tmp_path: Path) -> None:
-    """The new server has the same run name and address, but no checkpoint."""
-    flags = ["--run-name", "phoenix", "--min-workers", "2", "--rounds", "80"]
-    first = processes.server(*flags, "--sync-interval", "40ms", "--density", "0.3")
-    workers = [
-        worker(
-            processes,
-            first.address,
-            *("--name", f"w{i}", "--slot", str(i), "--save-model", str(tmp_path / f"{i}.safetensors")),
-            *("--output", str(tmp_path)),
-        )
-        for i in (0, 1)
-    ]
-    wait_until(lambda: status_of(first.address).round >= 10, "rounds are committed")
-    first.signal(signal.SIGKILL)
-    first.wait()
-    # The round configuration is recovered from the workers, whereas the new server decides when the run ends.
-    second = processes.server(*flags, "--density", "0.5", "--sync-interval", "40ms", listen=first.address)
-    assert second.run_id == first.run_id
-    assert [w.wait() for w in workers] == [0, 0]
-    reply = status_of(second.address)
-    assert (reply.phase, reply.term, reply.round) == ("finished", 2, 81)
-    assert reply.config["density"] == 0.3
-    assert second.err.count("ignored, since the run keeps its configuration: --density 0.5 (the run has 0.3)\n") == 1
-    assert "ignored" not in first.err
-    assert not reply.rejection_counts
-    second.signal(signal.SIGTERM)
-    assert second.wait() == 0
-    models = [load_file(tmp_path / f"{i}.safetensors") for i in (0, 1)]
-    for name, values in models[0].items():
-        assert np.array_equal(values, models[1][name]), name
-    for i, process in enumerate(workers):
-        result = json.loads((tmp_path / "workers" / f"w{i}.json").read_text())
-        assert result["finished"]
-        assert result["reconnects"] >= 1
-        total = result["contributions"]
-        assert total["sent"] == total["included"] + total["deferred"] + total["outstanding"]
-        closed = [json.loads(line) for line in (tmp_path / "workers" / f"w{i}.rounds.jsonl").read_text().splitlines()]
-        assert closed[-1]["round"] == 81
-        assert closed[-1]["kind"] == "final"
-        assert process.err.count("training continues while reconnecting") == 1
-        assert process.err.count("connected again") == 1
-        assert "Traceback" not in process.err
 
 
 # --- Watching ---

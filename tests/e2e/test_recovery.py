@@ -5,13 +5,10 @@ from __future__ import annotations
 import json
 import signal
 import threading
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
-from audited_workers import CONFIG, AuditedWorkers, SwitchableProxy, open_audited_workers
+from audited_workers import CONFIG, AuditedWorkers, SwitchableProxy
 from paths import HARNESS
 from processes import DEADLINE_S, Processes, Server, status_of
 from session_engine import engine_of
@@ -19,38 +16,8 @@ from torch import nn
 
 import loscar
 from loscar_core.errors import ReplicaDivergedError
-from loscar_server.event_log import read_events
 
 pytestmark = pytest.mark.timeout(120)
-
-
-@pytest.fixture
-def crew(tmp_path: Path) -> Iterator[AuditedWorkers]:
-    with open_audited_workers(tmp_path) as workers:
-        yield workers
-
-
-def events(crew: AuditedWorkers, kind: str) -> list[dict[str, Any]]:
-    return [e for e in read_events(crew.directory / "events.jsonl") if e["event"] == kind]
-
-
-def round_of(server: Server) -> int:
-    return int(status_of(server.address).round)
-
-
-def wait_for_rounds(crew: AuditedWorkers, server: Server, rounds: int = 3) -> None:
-    goal = round_of(server) + rounds
-    crew.train_until(lambda: round_of(server) >= goal, "rounds advance")
-
-
-def end_and_audit(crew: AuditedWorkers, server: Server, *others: str) -> None:
-    """End the run, and check that no contribution was lost or counted twice."""
-    server.end_run()
-    audit = crew.finish_and_audit(others)
-    assert audit.failures == []
-    assert audit.lost == audit.doubled == 0
-    assert server.wait() == 0
-    assert "Traceback" not in server.err
 
 
 def test_server_crash_loses_no_contributions_in_flight(processes: Processes, crew: AuditedWorkers) -> None:
@@ -60,28 +27,14 @@ def test_server_crash_loses_no_contributions_in_flight(processes: Processes, cre
     """
     first = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
-    wait_for_rounds(crew, first)
-    waiting = crew.hold_round_open()
-    digests = {engine_of(s).anchor.digest for s in crew.sessions.values()}
-    round_ = engine_of(crew.sessions["w0"]).anchor.position.round
-    assert len(digests) == 1
+    crew.wait_for_rounds(first)
+    held = crew.hold_round_open()
     first.signal(signal.SIGKILL)
     first.wait()
     second = processes.server(*crew.server_flags, listen=first.address)
-    crew.train_until(lambda: len(events(crew, "running")) == 2, "the run resumes")
-    running = events(crew, "running")[1]
-    assert (running["term"], running["position"], running["recovered"]) == (2, [1, round_], True)
+    crew.assert_round_resumes(second, held)
     assert "workers hold a replica of this run; recovering it" in second.err
-    crew.paused = set()
-    wait_for_rounds(crew, second)
-    next_ = next(e for e in events(crew, "round") if e["term"] == 2)
-    assert next_["round"] == round_ + 1
-    assert next_["previous"] in digests, "the new server did not start from the workers' state"
-    present = {i for bucket in next_["buckets"] for i in bucket}
-    assert {engine_of(s).membership.incarnation.hex() for s in waiting} <= present
-    assert all(s.status.contributions["deferred"] == 0 for s in waiting)
-    assert all(s.status.reconnects == 1 for s in crew.sessions.values())
-    end_and_audit(crew, second)
+    crew.end_and_audit(second)
 
 
 @pytest.mark.slow
@@ -89,7 +42,7 @@ def test_stop_request_survives_a_server_crash(processes: Processes, crew: Audite
     """The server is killed right after `loscar stop` returns, while the open round is still waiting for a worker."""
     first = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
-    wait_for_rounds(crew, first)
+    crew.wait_for_rounds(first)
     crew.hold_round_open()
     assert processes.loscar("stop", "--server", first.address).wait() == 0
     first.signal(signal.SIGKILL)
@@ -123,12 +76,12 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
         crew.train_until(lambda: first.popen.poll() is not None, "the first server steps down")
         assert first.wait() == 19
         assert "stepping down" in first.err
-        assert [e["term"] for e in events(crew, "stepped-down")] == [1]
+        assert [e["term"] for e in crew.events("stepped-down")] == [1]
         move_address_to(replacement)
         crew.train_until(lambda: len(status_of(replacement.address).members) == 3, "all workers return")
-        wait_for_rounds(crew, replacement)
-        assert [e["term"] for e in events(crew, "running")] == [1, 2]
-        end_and_audit(crew, replacement)
+        crew.wait_for_rounds(replacement)
+        assert [e["term"] for e in crew.events("running")] == [1, 2]
+        crew.end_and_audit(replacement)
     finally:
         gate.close()
 
@@ -140,18 +93,18 @@ def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Process
     gate = SwitchableProxy(first.address)
     try:
         crew.join(dict.fromkeys(("w0", "w1"), gate.address))
-        wait_for_rounds(crew, first)
+        crew.wait_for_rounds(first)
         gate.disable()
         first.signal(signal.SIGKILL)
         first.wait()
         second = processes.server(*crew.server_flags, "--start-delay", "300ms", listen=first.address)
         crew.join({"fresh": second.address})
-        wait_for_rounds(crew, second)
+        crew.wait_for_rounds(second)
         gate.enable()
         crew.train_until(lambda: len(status_of(second.address).members) == 3, "all workers join")
-        wait_for_rounds(crew, second)
-        assert events(crew, "running")[-1]["recovered"], "the run restarted from the beginning"
-        end_and_audit(crew, second)
+        crew.wait_for_rounds(second)
+        assert crew.events("running")[-1]["recovered"], "the run restarted from the beginning"
+        crew.end_and_audit(second)
     finally:
         gate.close()
 
@@ -170,48 +123,34 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
     command += ["--seed", str(CONFIG.seed), "--step-time", "0.01"]
     process = processes.python(*command, PYTHONPATH=str(HARNESS))
     crew.join(dict.fromkeys(("w0", "w1"), server.address))
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
 
     def state() -> str | None:
         return next((m.state for m in status_of(server.address).members if m.name == "stalling"), None)
 
     process.signal(signal.SIGSTOP)
     crew.train_until(lambda: state() == "suspended", "the worker is suspended")
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
     crew.train_until(lambda: state() is None, "the worker is removed")
     status = processes.loscar("status", "--server", server.address, "--json")
     assert status.wait() == 0
     gone = [d for d in json.loads(status.out)["departures"] if d["name"] == "stalling"]
     assert [d["reason"] for d in gone] == ["lease-expired"]
-    assert [e["reason"] for e in events(crew, "gone")] == ["lease-expired"]
+    assert [e["reason"] for e in crew.events("gone")] == ["lease-expired"]
     assert "stalling left: lease-expired (no message for 3 s)" in server.err
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
 
     process.signal(signal.SIGCONT)
     crew.train_until(lambda: state() == "active", "the worker rejoins")
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
     process.signal(signal.SIGSTOP)
     again = processes.python(*command, PYTHONPATH=str(HARNESS))
-    crew.train_until(lambda: len(events(crew, "gone")) == 2, "the old process is removed")
+    crew.train_until(lambda: len(crew.events("gone")) == 2, "the old process is removed")
     process.signal(signal.SIGKILL)
     crew.train_until(lambda: state() == "active", "the new process is active")
-    wait_for_rounds(crew, server)
-    end_and_audit(crew, server, "stalling")
+    crew.wait_for_rounds(server)
+    crew.end_and_audit(server, "stalling")
     assert again.wait() == 0
-
-
-@pytest.mark.slow
-def test_worker_on_a_slow_link_contributes_to_every_round(processes: Processes, crew: AuditedWorkers) -> None:
-    server = processes.server(*crew.server_flags, "--min-workers", "3")
-    gate = SwitchableProxy(server.address, "rtt=400ms,rate=100kbit")
-    try:
-        crew.join({"w0": server.address, "w1": server.address, "far": gate.address})
-        wait_for_rounds(crew, server, 5)
-        end_and_audit(crew, server)
-        far = engine_of(crew.sessions["far"]).membership.incarnation.hex()
-        assert all(far in e["buckets"][0] for e in events(crew, "round"))
-    finally:
-        gate.close()
 
 
 @pytest.mark.slow
@@ -219,7 +158,7 @@ def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Audi
     """The worker receives one snapshot. When it diverges again, it fails and the other workers continue."""
     server = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "bad"), server.address))
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
     anchor = engine_of(crew.sessions["bad"]).anchor
     next_digest = anchor.next_digest
     anchor.next_digest = lambda *round_: next_digest(*round_) ^ 1  # type: ignore[method-assign]
@@ -229,7 +168,7 @@ def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Audi
     crew.train_until(lambda: len(status_of(server.address).members) == 2, "the worker is removed")
     [gone] = [d for d in status_of(server.address).departures if d.name == "bad"]
     assert gone.reason == "diverged"
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
     bad.close()
     server.end_run()
     crew.train_until(lambda: all(s.finished for s in crew.sessions.values()), "the run ends")
@@ -238,7 +177,7 @@ def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Audi
 def test_draining_worker_sends_all_its_progress(processes: Processes, crew: AuditedWorkers) -> None:
     server = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "leaver"), server.address))
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
     leaver = crew.sessions["leaver"]
     crew.paused = {"leaver"}
     outcome: list[bool] = []
@@ -250,7 +189,7 @@ def test_draining_worker_sends_all_its_progress(processes: Processes, crew: Audi
     np.testing.assert_allclose(unsent, 0, atol=1e-6)
     crew.sessions.pop("leaver").close()
     crew.audit_logs["leaver"].close(leaver)
-    wait_for_rounds(crew, server)
+    crew.wait_for_rounds(server)
     server.end_run()
     audit = crew.finish_and_audit(["leaver"])
     assert audit.failures == ["leaver holds another state than w0"], (

@@ -6,8 +6,6 @@ import asyncio
 import re
 import shutil
 import signal
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +15,10 @@ import pytest
 import torch
 from certificates import make_certificates
 from doc_pages import ROOT, shown_commands
-from processes import DEADLINE_S, Processes, Server, free_address, token_flags, wait_until
-from session_engine import engine_of
+from processes import DEADLINE_S, Processes, Server, free_address, token_flags
+from stepped_worker import SteppedWorker
 
 import loscar
-from loscar.session import Session
 from loscar_cli.main import main
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -66,29 +63,6 @@ def get_status(address: str, security: ClientSecurity) -> Any:
             await client.close()
 
     return asyncio.run(call())
-
-
-class Member:
-    """A worker in the test process that steps only when the test calls it."""
-
-    def __init__(self, address: str, **options: Any) -> None:
-        self.model = torch.nn.Linear(3, 2)
-        self.session: Session = loscar.join(address, self.model, name="w", **options)
-
-    def train_until(self, condition: Callable[[], Any], what: str) -> None:
-        def once() -> Any:
-            with torch.no_grad():
-                for p in self.model.parameters():
-                    p += 0.01
-            self.session.step()
-            time.sleep(0.002)
-            return condition()
-
-        wait_until(once, what)
-
-    @property
-    def round(self) -> int:
-        return engine_of(self.session).anchor.position.round
 
 
 # --- Tokens ---
@@ -163,7 +137,7 @@ def test_token_stays_out_of_command_lines_and_logs(
     status = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN=secret)
     assert secret not in " ".join(psutil.Process(server.pid).cmdline())
     stranger = processes.loscar("status", "--server", server.address, *token_flags("wrong"))
-    member = Member(server.address, network=loscar.NetworkOptions(token=secret))
+    member = SteppedWorker(server.address, network=loscar.NetworkOptions(token=secret))
     member.train_until(lambda: member.round > 2, "the worker trains")
     member.session.close()
     assert status.wait() == 0, status.err
@@ -243,7 +217,7 @@ def test_worker_reconnects_under_tls(processes: Processes, pki: Path) -> None:
 
     server = start("secret")
     ca = pki / "good" / "ca.pem"
-    member = Member(listen, network=loscar.NetworkOptions(token="secret", tls_ca=ca))
+    member = SteppedWorker(listen, network=loscar.NetworkOptions(token="secret", tls_ca=ca))
     member.train_until(lambda: member.round >= 3, "rounds")
     server.signal(signal.SIGKILL)
     server.wait()
@@ -273,7 +247,7 @@ def test_worker_survives_a_server_restarted_with_another_run_name(
     listen = free_address()
     server = processes.server(*FLAGS, "--run-name", "mine", listen=listen)
     caplog.set_level("INFO", "loscar.worker")
-    member = Member(listen)
+    member = SteppedWorker(listen)
     member.train_until(lambda: member.round >= 2, "rounds")
     server.signal(signal.SIGKILL)
     server.wait()

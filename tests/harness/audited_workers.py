@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from chaos_run.audit import AuditResult, RunRecords, audit
 from chaos_run.audit_log import AuditLog
-from processes import free_address, wait_until
+from processes import Server, free_address, status_of, wait_until
 from session_engine import engine_of
 
 import loscar
@@ -25,9 +24,18 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.address import parse_address
+from loscar_server.event_log import read_events
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)
 """Run configuration that `AuditedWorkers.server_flags` passes to the server."""
+
+
+class HeldRound(NamedTuple):
+    """The last committed round and its digest, and the incarnations that have contributed to the next round."""
+
+    last_round: int
+    digest: int
+    contributors: set[str]
 
 
 class AuditedWorkers:
@@ -95,8 +103,16 @@ class AuditedWorkers:
 
         return wait_until(step_and_check, what)
 
-    def hold_round_open(self) -> list[loscar.Session]:
-        """Pause training once all workers but the last have contributed to the open round, and return those workers."""
+    def wait_for_rounds(self, server: Server, rounds: int = 3) -> None:
+        goal = status_of(server.address).round + rounds
+        self.train_until(lambda: status_of(server.address).round >= goal, "rounds advance")
+
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        """Return the events of one kind that the servers have logged."""
+        return [event for event in read_events(self.directory / "events.jsonl") if event["event"] == kind]
+
+    def hold_round_open(self) -> HeldRound:
+        """Pause training once all workers but the last have contributed to the open round."""
         *others, last = self.sessions
         self.paused = {last}
         mailbox = self.sessions[last].internals.servers.primary.mailbox
@@ -113,7 +129,31 @@ class AuditedWorkers:
 
         self.train_until(is_held_open, "all workers but one have contributed")
         self.paused = set(self.sessions)
-        return contributors
+        anchors = [engine_of(session).anchor for session in self.sessions.values()]
+        [(round_, digest)] = {(anchor.position.round, anchor.digest) for anchor in anchors}
+        return HeldRound(round_, digest, {engine_of(s).membership.incarnation.hex() for s in contributors})
+
+    def assert_round_resumes(self, server: Server, held: HeldRound) -> None:
+        """Check that a second server continues the run in a new term, with the contributions that were in flight."""
+        self.train_until(lambda: len(self.events("running")) == 2, "the run resumes")
+        running = self.events("running")[1]
+        assert (running["term"], running["position"], running["recovered"]) == (2, [1, held.last_round], True)
+        self.paused = set()
+        self.wait_for_rounds(server)
+        first = next(event for event in self.events("round") if event["term"] == 2)
+        assert (first["round"], first["previous"]) == (held.last_round + 1, held.digest)
+        assert held.contributors <= {incarnation for bucket in first["buckets"] for incarnation in bucket}
+        for session in self.sessions.values():
+            assert (session.status.reconnects, session.status.contributions["deferred"]) == (1, 0)
+
+    def end_and_audit(self, server: Server, *others: str) -> None:
+        """End the run, and check that no contribution was lost or counted twice."""
+        server.end_run()
+        result = self.finish_and_audit(others)
+        assert result.failures == []
+        assert result.lost == result.doubled == 0
+        assert server.wait() == 0, server.err
+        assert "Traceback" not in server.err
 
     def finish_and_audit(self, others: Iterable[str] = ()) -> AuditResult:
         """Train until the run finishes, then audit it. `others` names workers that ran as separate processes."""
@@ -128,16 +168,6 @@ class AuditedWorkers:
     def close(self) -> None:
         for session in self.sessions.values():
             session.close()
-
-
-@contextmanager
-def open_audited_workers(directory: Path) -> Iterator[AuditedWorkers]:
-    """Yield an `AuditedWorkers` and close all its sessions on exit."""
-    workers = AuditedWorkers(directory)
-    try:
-        yield workers
-    finally:
-        workers.close()
 
 
 class SwitchableProxy:

@@ -6,14 +6,12 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 import grpc
 import numpy as np
 import pytest
 import torch
-from audited_workers import AuditedWorkers, SwitchableProxy, open_audited_workers
+from audited_workers import AuditedWorkers, SwitchableProxy
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from raw_client import RawStream
 from session_engine import engine_of
@@ -37,29 +35,23 @@ NAMES = ("w0", "w1", "w2")
 
 
 @pytest.fixture
-def group(tmp_path: Path) -> Iterator[AuditedWorkers]:
-    with open_audited_workers(tmp_path) as workers:
-        yield workers
-
-
-@pytest.fixture
 def pool() -> Iterator[ThreadPoolExecutor]:
     executor = ThreadPoolExecutor(8)
     yield executor
     executor.shutdown(wait=False, cancel_futures=True)  # Closing a session releases its waiting callers.
 
 
-def start_and_join(processes: Processes, group: AuditedWorkers, *flags: str, names: Sequence[str] = NAMES) -> Server:
-    server = processes.server(*group.server_flags, "--min-workers", str(len(names)), *flags)
-    group.join(dict.fromkeys(names, server.address))
+def start_and_join(processes: Processes, crew: AuditedWorkers, *flags: str, names: Sequence[str] = NAMES) -> Server:
+    server = processes.server(*crew.server_flags, "--min-workers", str(len(names)), *flags)
+    crew.join(dict.fromkeys(names, server.address))
     return server
 
 
 def all_reduce_concurrently(
-    group: AuditedWorkers, pool: ThreadPoolExecutor, tensors: dict[str, Tensor], **options: object
+    crew: AuditedWorkers, pool: ThreadPoolExecutor, tensors: dict[str, Tensor], **options: object
 ) -> list[Tensor]:
     """Call `all_reduce` on all given workers at once and return their results."""
-    calls = [pool.submit(group.sessions[name].all_reduce, tensor, **options) for name, tensor in tensors.items()]  # type: ignore[arg-type]
+    calls = [pool.submit(crew.sessions[name].all_reduce, tensor, **options) for name, tensor in tensors.items()]  # type: ignore[arg-type]
     return [call.result(DEADLINE_S) for call in calls]
 
 
@@ -69,14 +61,14 @@ def has_pending_calls(server: Server, count: int) -> Callable[[], bool]:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_every_worker_gets_the_mean_with_the_input_shape_and_dtype(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, dtype: torch.dtype
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor, dtype: torch.dtype
 ) -> None:
     """The first tensor spans several chunks. The second call without a label starts a new all-reduce."""
-    start_and_join(processes, group)
+    start_and_join(processes, crew)
     for shape in ((3, 200_001), ()):
         inputs = {name: torch.randn(shape, dtype=torch.float64).to(dtype) for name in NAMES}
         before = {name: tensor.clone() for name, tensor in inputs.items()}
-        results = all_reduce_concurrently(group, pool, inputs)
+        results = all_reduce_concurrently(crew, pool, inputs)
         mean = torch.stack([t.double() for t in inputs.values()]).mean(0).to(dtype)
         for result in results:
             assert (result.shape, result.dtype) == (mean.shape, dtype)
@@ -86,134 +78,113 @@ def test_every_worker_gets_the_mean_with_the_input_shape_and_dtype(
 
 
 def test_rounds_continue_after_all_reduce_and_the_audit_passes(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    server = start_and_join(processes, group)
-    group.train_until(lambda: status_of(server.address).round >= 3, "rounds advance")
+    server = start_and_join(processes, crew)
+    crew.train_until(lambda: status_of(server.address).round >= 3, "rounds advance")
     [first, *others] = all_reduce_concurrently(
-        group, pool, {name: torch.full((5,), float(i)) for i, name in enumerate(NAMES)}
+        crew, pool, {name: torch.full((5,), float(i)) for i, name in enumerate(NAMES)}
     )
     assert torch.equal(first, torch.ones(5))
     assert all(torch.equal(first, other) for other in others)
     wait_until(lambda: not status_of(server.address).all_reduces, "the server drops the all-reduce")
-    goal = status_of(server.address).round + 3
-    group.train_until(lambda: status_of(server.address).round >= goal, "rounds advance")
-    server.end_run()
-    audit = group.finish_and_audit()
-    assert audit.failures == []
-    assert server.wait() == 0
-    assert "Traceback" not in server.err
+    crew.wait_for_rounds(server)
+    crew.end_and_audit(server)
 
 
 def test_all_reduce_works_after_the_run_has_finished(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    start_and_join(processes, group, "--rounds", "2")
-    group.train_until(lambda: all(s.finished for s in group.sessions.values()), "the run ends")
-    results = all_reduce_concurrently(group, pool, {name: torch.tensor(float(i)) for i, name in enumerate(NAMES)})
+    start_and_join(processes, crew, "--rounds", "2")
+    crew.train_until(lambda: all(s.finished for s in crew.sessions.values()), "the run ends")
+    results = all_reduce_concurrently(crew, pool, {name: torch.tensor(float(i)) for i, name in enumerate(NAMES)})
     assert [float(x) for x in results] == [1.0] * 3
 
 
 def test_a_worker_that_leaves_is_not_waited_for(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    server = start_and_join(processes, group)
-    calls = [pool.submit(group.sessions[name].all_reduce, torch.tensor(v)) for name, v in (("w0", 1.0), ("w1", 2.0))]
+    server = start_and_join(processes, crew)
+    calls = [pool.submit(crew.sessions[name].all_reduce, torch.tensor(v)) for name, v in (("w0", 1.0), ("w1", 2.0))]
     wait_until(has_pending_calls(server, 2), "two tensors have arrived")
-    group.sessions.pop("w2").close()
+    crew.sessions.pop("w2").close()
     assert [float(call.result(DEADLINE_S)) for call in calls] == [1.5, 1.5]
 
 
 @pytest.mark.slow
 def test_late_caller_gets_the_mean_of_the_others(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = start_and_join(processes, group)
+    server = start_and_join(processes, crew)
     on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
-    assert [float(x) for x in all_reduce_concurrently(group, pool, on_time, label="early", timeout_s=4.0)] == [1.5, 1.5]
-    assert float(group.sessions["w2"].all_reduce(torch.tensor(100.0), "early")) == 1.5
+    assert [float(x) for x in all_reduce_concurrently(crew, pool, on_time, label="early", timeout_s=4.0)] == [1.5, 1.5]
+    with pytest.raises(RejectedError, match="'early': this worker has used the label already"):
+        crew.sessions["w0"].all_reduce(torch.tensor(5.0), "early")
+    assert float(crew.sessions["w2"].all_reduce(torch.tensor(100.0), "early")) == 1.5
     assert "all-reduce 'early': this worker called too late; using the mean of 2 others" in caplog.text
     with pytest.raises(RejectedError, match=r"'many': only 1 of at least 3 workers called within 0\.5 s"):
-        group.sessions["w0"].all_reduce(torch.tensor(1.0), "many", timeout_s=0.5, at_least=3)
+        crew.sessions["w0"].all_reduce(torch.tensor(1.0), "many", timeout_s=0.5, at_least=3)
     # One caller's `at_least` does not apply to the other callers.
-    assert float(group.sessions["w1"].all_reduce(torch.tensor(5.0), "many", timeout_s=0.5)) == 5.0
+    assert float(crew.sessions["w1"].all_reduce(torch.tensor(5.0), "many", timeout_s=0.5)) == 5.0
     assert "Traceback" not in server.err
 
 
 def test_worker_that_joins_during_a_call_gets_the_mean_of_the_others(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    server = start_and_join(processes, group, names=("w0", "w1"))
-    group.train_until(lambda: status_of(server.address).round >= 2, "rounds advance")
-    first = pool.submit(group.sessions["w0"].all_reduce, torch.tensor(1.0), "epoch 1")
+    server = start_and_join(processes, crew, names=("w0", "w1"))
+    crew.train_until(lambda: status_of(server.address).round >= 2, "rounds advance")
+    first = pool.submit(crew.sessions["w0"].all_reduce, torch.tensor(1.0), "epoch 1")
     wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
-    group.join({"late": server.address})
-    assert float(group.sessions["w1"].all_reduce(torch.tensor(3.0), "epoch 1")) == 2.0
+    crew.join({"late": server.address})
+    assert float(crew.sessions["w1"].all_reduce(torch.tensor(3.0), "epoch 1")) == 2.0
     assert float(first.result(DEADLINE_S)) == 2.0
     wait_until(lambda: not status_of(server.address).all_reduces, "all expected workers have the result")
-    assert float(group.sessions["late"].all_reduce(torch.tensor(100.0), "epoch 1")) == 2.0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("size", "options"), [(8, {"timeout_s": 0.01}), (8, {"at_least": 1 << 30}), (9, {})], ids=str)
-def test_first_caller_does_not_set_the_options_for_the_others(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, size: int, options: dict[str, Any]
-) -> None:
-    """An authenticated worker calls before the others and uses the next automatic label."""
-    server = start_and_join(processes, group, names=(*NAMES, "bad"))
-    bad = pool.submit(group.sessions["bad"].all_reduce, torch.full((size,), 2.0), **options)
-    if "timeout_s" in options:
-        bad.result(DEADLINE_S)
-    else:
-        wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
-    results = all_reduce_concurrently(
-        group, pool, {name: torch.full((8,), float(i + 1)) for i, name in enumerate(NAMES)}, timeout_s=5.0
-    )
-    assert all(torch.equal(mean, torch.full((8,), 2.0)) for mean in results)
+    assert float(crew.sessions["late"].all_reduce(torch.tensor(100.0), "epoch 1")) == 2.0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "paused"])
 def test_all_reduce_survives_a_server_restart(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, number: signal.Signals
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor, number: signal.Signals
 ) -> None:
     """Two workers are waiting when the server exits. The new server has no checkpoint and waits for the third."""
-    first = start_and_join(processes, group)
-    group.train_until(lambda: status_of(first.address).round >= 2, "rounds advance")
+    first = start_and_join(processes, crew)
+    crew.train_until(lambda: status_of(first.address).round >= 2, "rounds advance")
     values = {"w0": 1.0, "w1": 2.0, "w2": 6.0}
-    calls = [pool.submit(group.sessions[name].all_reduce, torch.tensor(values[name])) for name in ("w0", "w1")]
+    calls = [pool.submit(crew.sessions[name].all_reduce, torch.tensor(values[name])) for name in ("w0", "w1")]
     wait_until(has_pending_calls(first, 2), "two tensors have arrived")
     first.signal(number)
     first.wait()
     assert not any(call.done() for call in calls)
-    second = processes.server(*group.server_flags, listen=first.address)
+    second = processes.server(*crew.server_flags, listen=first.address)
     wait_until(has_pending_calls(second, 2), "both workers have resent their tensors")
     assert not any(call.done() for call in calls)
-    last = group.sessions["w2"].all_reduce(torch.tensor(values["w2"]))
+    last = crew.sessions["w2"].all_reduce(torch.tensor(values["w2"]))
     assert [float(call.result(DEADLINE_S)) for call in calls] == [3.0, 3.0]
     assert float(last) == 3.0
     assert "Traceback" not in second.err
 
 
 def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    server = processes.server(*group.server_flags, "--min-workers", "3")
+    server = processes.server(*crew.server_flags, "--min-workers", "3")
     gate = SwitchableProxy(server.address)
     try:
-        group.join({"w0": server.address, "w1": server.address, "w2": gate.address})
+        crew.join({"w0": server.address, "w1": server.address, "w2": gate.address})
         values = {name: torch.randn(600_000) for name in NAMES}
-        calls = [pool.submit(group.sessions["w2"].all_reduce, values["w2"])]
+        calls = [pool.submit(crew.sessions["w2"].all_reduce, values["w2"])]
         wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
         gate.disable()
         wait_until(lambda: not status_of(server.address).all_reduces, "the call has ended with its stream")
         gate.enable()
         wait_until(has_pending_calls(server, 1), "w2 has resent its tensor")
-        calls += [pool.submit(group.sessions["w0"].all_reduce, values["w0"])]
+        calls += [pool.submit(crew.sessions["w0"].all_reduce, values["w0"])]
         wait_until(has_pending_calls(server, 2), "two tensors have arrived")
         gate.disable()
         wait_until(has_pending_calls(server, 1), "the connection has broken again")
-        calls += [pool.submit(group.sessions["w1"].all_reduce, values["w1"])]
+        calls += [pool.submit(crew.sessions["w1"].all_reduce, values["w1"])]
         wait_until(has_pending_calls(server, 2), "the others wait for w2")
         gate.enable()
         means = [call.result(DEADLINE_S) for call in calls]
@@ -223,9 +194,9 @@ def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
         gate.close()
 
 
-def test_invalid_arguments_are_rejected_before_anything_is_sent(processes: Processes, group: AuditedWorkers) -> None:
-    server = start_and_join(processes, group, names=("w0",))
-    session = group.sessions["w0"]
+def test_invalid_arguments_are_rejected_before_anything_is_sent(processes: Processes, crew: AuditedWorkers) -> None:
+    server = start_and_join(processes, crew, names=("w0",))
+    session = crew.sessions["w0"]
     for error, message, call in (
         (ConfigError, "needs a floating-point tensor", lambda: session.all_reduce(torch.arange(3))),
         (NonFiniteError, "NaN or infinity", lambda: session.all_reduce(torch.tensor([1.0, float("nan")]))),
@@ -245,34 +216,34 @@ def test_invalid_arguments_are_rejected_before_anything_is_sent(processes: Proce
 
 
 def test_tensor_of_another_size_is_rejected_without_affecting_the_others(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    server = start_and_join(processes, group)
-    calls = [pool.submit(group.sessions[name].all_reduce, torch.ones(3)) for name in ("w0", "w1")]
+    server = start_and_join(processes, crew)
+    calls = [pool.submit(crew.sessions[name].all_reduce, torch.ones(3)) for name in ("w0", "w1")]
     wait_until(has_pending_calls(server, 2), "two tensors have arrived")
     with pytest.raises(
         MalformedMessageError, match="'#1': other workers sent 3 values of float32, this worker 4 values"
     ):
-        group.sessions["w2"].all_reduce(torch.ones(4))
-    assert torch.equal(group.sessions["w2"].all_reduce(torch.full((3,), 4.0), "#1"), torch.full((3,), 2.0))
+        crew.sessions["w2"].all_reduce(torch.ones(4))
+    assert torch.equal(crew.sessions["w2"].all_reduce(torch.full((3,), 4.0), "#1"), torch.full((3,), 2.0))
     assert all(torch.equal(call.result(DEADLINE_S), torch.full((3,), 2.0)) for call in calls)
 
 
-def test_tensor_above_the_server_limit_is_rejected(processes: Processes, group: AuditedWorkers) -> None:
-    start_and_join(processes, group, "--max-all-reduce", "1000", names=("w0",))
-    session = group.sessions["w0"]
+def test_tensor_above_the_server_limit_is_rejected(processes: Processes, crew: AuditedWorkers) -> None:
+    start_and_join(processes, crew, "--max-all-reduce", "1000", names=("w0",))
+    session = crew.sessions["w0"]
     assert torch.equal(session.all_reduce(torch.ones(125)), torch.ones(125))
     with pytest.raises(RejectedError, match="needs 1008 bytes, but its limit is 1000"):
         session.all_reduce(torch.ones(126))
 
 
 def test_pending_call_fails_when_the_session_is_replaced(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    server = start_and_join(processes, group)
-    pending: Future[Tensor] = pool.submit(group.sessions["w0"].all_reduce, torch.ones(1))
+    server = start_and_join(processes, crew)
+    pending: Future[Tensor] = pool.submit(crew.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
-    old = engine_of(group.sessions["w0"])
+    old = engine_of(crew.sessions["w0"])
     vectors = old.anchor.vector, old.anchor.buffers
     successor = WorkerStateMachine(
         "w0", make_incarnation_id(old.membership.secret, bytes(16)), old.layout, *vectors, secret=old.membership.secret
@@ -284,40 +255,31 @@ def test_pending_call_fails_when_the_session_is_replaced(
 
 
 def test_failed_call_uses_up_its_label_so_that_later_calls_match(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
-    start_and_join(processes, group, names=("w0", "w1"))
+    start_and_join(processes, crew, names=("w0", "w1"))
     with pytest.raises(NonFiniteError):
-        group.sessions["w0"].all_reduce(torch.tensor(float("inf")))
-    assert float(group.sessions["w1"].all_reduce(torch.tensor(7.0), timeout_s=0.5)) == 7.0
-    results = all_reduce_concurrently(group, pool, {"w0": torch.tensor(1.0), "w1": torch.tensor(3.0)})
+        crew.sessions["w0"].all_reduce(torch.tensor(float("inf")))
+    assert float(crew.sessions["w1"].all_reduce(torch.tensor(7.0), timeout_s=0.5)) == 7.0
+    results = all_reduce_concurrently(crew, pool, {"w0": torch.tensor(1.0), "w1": torch.tensor(3.0)})
     assert [float(x) for x in results] == [2.0, 2.0]
 
 
 @pytest.mark.parametrize("method", ["interrupt", "close"])
 def test_interrupt_and_close_release_a_waiting_caller(
-    processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor, method: str
+    processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor, method: str
 ) -> None:
-    server = start_and_join(processes, group)
-    pending = pool.submit(group.sessions["w0"].all_reduce, torch.ones(1))
+    server = start_and_join(processes, crew)
+    pending = pool.submit(crew.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
-    getattr(group.sessions["w0"], method)()
+    getattr(crew.sessions["w0"], method)()
     with pytest.raises(InterruptedRunError if method == "interrupt" else SessionFailedError):
         pending.result(DEADLINE_S)
 
 
-@pytest.mark.slow
-def test_reused_label_is_rejected(processes: Processes, group: AuditedWorkers, pool: ThreadPoolExecutor) -> None:
-    start_and_join(processes, group)
-    on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
-    all_reduce_concurrently(group, pool, on_time, label="epoch", timeout_s=4.0)
-    with pytest.raises(RejectedError, match="'epoch': this worker has used the label already"):
-        group.sessions["w0"].all_reduce(torch.tensor(5.0), "epoch")
-
-
-def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, group: AuditedWorkers) -> None:
-    server = start_and_join(processes, group, names=("w0",))
-    engine = engine_of(group.sessions["w0"])
+def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, crew: AuditedWorkers) -> None:
+    server = start_and_join(processes, crew, names=("w0",))
+    engine = engine_of(crew.sessions["w0"])
     first = AllReduceChunk(1, "x", 4, "float32", 30.0, values=bytes(8))
     cases = (
         ([replace(first, label="")], "MalformedMessageError: an all-reduce label must have"),

@@ -14,12 +14,13 @@ import pytest
 import torch
 from processes import Process, Processes, Server, status_of, wait_until
 from torch import Tensor, nn
-from torch.optim import SGD, Adagrad, Adam, Optimizer
+from torch.optim import SGD, Adagrad, Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
 from loscar._attach import startup
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
+from loscar._attach.model_discovery import live_instances
 from loscar_core.errors import ConfigError, ModelMismatchError
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
@@ -223,6 +224,7 @@ def test_discarded_models_do_not_join(processes: Processes) -> None:
         while True:
             model(torch.randn(2, 3)).mean().backward()
             optimizer.step()
+    assert run.finished
     assert run.session is not None
     assert [spec.shape for spec in run.session.layout.parameters] == [(1, 3), (1,)]
 
@@ -338,23 +340,6 @@ def test_compiled_steps_count(processes: Processes) -> None:
         assert run.session.steps == steps_taken
 
 
-def test_exit_on_finish_leaves_the_block_when_the_run_finishes(processes: Processes) -> None:
-    server = processes.server("--min-workers", "1", "--rounds", "3")
-    model = nn.Linear(3, 1)
-    optimizer = Adam(model.parameters())
-    with loscar.attach(server.address, exit_on_finish=True) as run:
-        while True:
-            model(torch.randn(2, 3)).mean().backward()
-            optimizer.step()
-    assert run.finished
-
-
-def hidden_from_gc(model: nn.Module) -> list[SGD]:
-    optimizer = SGD(model.parameters(), lr=0.01)
-    gc.freeze()  # Scripts do this before forking, to save memory.
-    return [optimizer]
-
-
 def one_per_parameter(model: nn.Module) -> list[SGD]:
     return [SGD([parameter], lr=0.01) for parameter in model.parameters()]
 
@@ -365,24 +350,35 @@ def with_custom_state(model: nn.Module) -> list[SGD]:
     return [optimizer]
 
 
-@pytest.mark.parametrize("make_optimizers", [hidden_from_gc, one_per_parameter, with_custom_state])
+@pytest.mark.parametrize("make_optimizers", [one_per_parameter, with_custom_state])
 def test_model_joins_with_unusual_optimizers(
     processes: Processes, make_optimizers: Callable[[nn.Module], list[SGD]]
 ) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
-    try:
-        with loscar.attach(server.address) as run:
-            optimizers = make_optimizers(model)
-            while not run.finished:
-                model(torch.randn(2, 3)).mean().backward()
-                for optimizer in optimizers:
-                    optimizer.step()
-            assert run.session is not None
-            assert len(run.session.layout.parameters) == 4
-            assert (gc.get_freeze_count() > 0) is (make_optimizers is hidden_from_gc)
-    finally:
+    with loscar.attach(server.address) as run:
+        optimizers = make_optimizers(model)
+        while not run.finished:
+            model(torch.randn(2, 3)).mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+        assert run.session is not None
+        assert len(run.session.layout.parameters) == 4
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+def test_live_instances_finds_frozen_objects_and_keeps_them_frozen(
+    frozen: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Scripts call `gc.freeze` before forking, to save memory."""
+    monkeypatch.undo()  # Restore the functions that `no_earlier_optimizers` has replaced.
+    optimizer = Derived(nn.Linear(1, 1).parameters())
+    if frozen:
+        gc.freeze()
+    else:
         gc.unfreeze()
+    assert optimizer in live_instances(SGD)
+    assert (gc.get_freeze_count() > 0) is frozen
 
 
 def train_identical_models() -> Tensor:

@@ -214,7 +214,11 @@ def test_healthy_runs_do_not_trigger_the_guard(case: str) -> None:
     assert not run.logged(ALARM)
 
 
-@pytest.mark.parametrize("link", [pytest.param(LINK, marks=pytest.mark.slow), f"{LINK};{LINK};{SLOW_LINK}"], ids=["synchronous", "with a straggler"])
+@pytest.mark.parametrize(
+    "link",
+    [pytest.param(LINK, marks=pytest.mark.slow), f"{LINK};{LINK};{SLOW_LINK}"],
+    ids=["synchronous", "with a straggler"],
+)
 def test_outer_step_lowers_the_loss(link: str) -> None:
     runs = [FaultyFleet(task("adam"), [1, 1, 1], link=link, config={"outer_step": mode}) for mode in OuterStepMode]
     default, without = (run.loss() for run in runs)

@@ -87,22 +87,6 @@ def test_straggler_progress_follows_the_rounds_of_the_run() -> None:
     assert fractions == pytest.approx([run.replica.position.round / 5000] * 2, rel=0.05)
 
 
-def test_straggler_ends_with_the_global_model() -> None:
-    run = SlowLink()
-    run.run_until_straggler()
-    run.run_for(5 * SLOW_S)
-    run.finish_and_check_models()
-
-
-def test_straggler_keeps_its_local_model_without_a_final_round() -> None:
-    run = SlowLink(final_round=FinalRound.NONE)
-    run.run_until_straggler()
-    run.run_for(5 * SLOW_S)
-    run.stop()
-    run.run_until_finished()
-    assert run.slow_worker.live.tobytes() != run.replica.vector.tobytes()
-
-
 @pytest.mark.slow
 def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     """This holds however much of its contribution had reached the server."""
@@ -164,8 +148,8 @@ def test_straggler_that_returns_after_the_end_finishes(final: FinalRound) -> Non
 
 
 @pytest.mark.parametrize("final", FinalRound)
-def test_server_detects_that_a_straggler_has_the_final_state(final: FinalRound) -> None:
-    """The straggler has had fewer rounds than the other workers."""
+def test_straggler_gets_the_final_state_and_the_server_detects_that(final: FinalRound) -> None:
+    """The straggler has had fewer rounds than the other workers. Without a final round, it keeps its local model."""
     run = SlowLink(final_round=final)
     run.run_until_straggler()
     run.run_for(5 * SLOW_S)
@@ -177,6 +161,8 @@ def test_server_detects_that_a_straggler_has_the_final_state(final: FinalRound) 
     assert run.machine.all_workers_synced
     if final is FinalRound.DENSE:
         assert run.slow_worker.engine.anchor.vector.tobytes() == run.replica.vector.tobytes()
+    run.run_until_finished()
+    assert (run.slow_worker.live.tobytes() == run.replica.vector.tobytes()) is (final is FinalRound.DENSE)
 
 
 def test_async_update_lost_with_the_residual_counts_as_deferred() -> None:

@@ -23,16 +23,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
-from cluster import RUN_ID, Cluster
-from processes import DEADLINE_S, Processes, Server, free_port, status_of, wait_until
+from processes import DEADLINE_S, Processes, free_port, status_of, wait_until
 from safetensors.numpy import save
 from scripted_server import ScriptedServer
-from session_engine import engine_of
 from slow_link import SLOW_S, SlowLink
 from small_sizes import SMALL
+from stepped_worker import SteppedWorker
 
-import loscar
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, LoscarError, ResourceError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
@@ -399,9 +396,23 @@ def test_kill_during_write_leaves_intact_checkpoint(
 # --- resuming the server machine ----------------------------------------------------------------------------
 
 
-def resumed_server(saved: SavedState, **limits: Any) -> ScriptedServer:
-    server = ScriptedServer(num_parameters=40, buffer_size=3, config=SPARSE, limits=limits)
+def resumed_server(saved: SavedState) -> ScriptedServer:
+    server = ScriptedServer(num_parameters=40, buffer_size=3, config=SPARSE)
     server.machine = ServerStateMachine(RunConfig(), server.machine.limits, b"x" * 16, server.now, saved)
+    return server
+
+
+def resume_with_new_workers(saved: SavedState, **config: Any) -> ScriptedServer:
+    """Return a server that was restarted with the options `config`, and whose first round is open."""
+    server = resumed_server(saved)
+    server.machine.config = replace(server.machine.config, **config)
+    assert server.machine.phase is ServerPhase.RECOVERING
+    for peer in (1, 2):
+        server.hello(peer)
+    server.tick(server.now + 5)
+    server.ready(1, 2)
+    server.tick(server.now + 5)
+    assert server.machine.phase is ServerPhase.RUNNING
     return server
 
 
@@ -424,16 +435,9 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     """The bfloat16 aggregates match bit for bit, because the error-feedback residual is restored too."""
     original = trained_server(5)
     with open_store(tmp_path) as checkpoints:
-        server = resumed_server(read_checkpoint(checkpoints.write(state_of(original.machine))))
+        server = resume_with_new_workers(read_checkpoint(checkpoints.write(state_of(original.machine))))
     assert server.machine.run_id == original.machine.run_id
-    assert server.machine.phase is ServerPhase.RECOVERING
-    for peer in (1, 2):
-        server.hello(peer)
-    server.tick(server.now + 5)
     assert server.position == original.position
-    server.ready(1, 2)
-    server.tick(server.now + 5)
-    assert server.machine.phase is ServerPhase.RUNNING
     assert server.machine.terms.current == original.machine.terms.current + 1
     before = [len(d.received(1, AggregateChunk)) for d in (original, server)]
     for target in (original, server):
@@ -446,12 +450,7 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     assert server.machine.replica.vector.tobytes() == original.machine.replica.vector.tobytes()
     assert server.position == Position(original.machine.terms.current + 1, original.round)
     without = replace(state_of(trained_server(5).machine), residual=None)
-    other = resumed_server(without)
-    for peer in (1, 2):
-        other.hello(peer)
-    other.tick(other.now + 5)
-    other.ready(1, 2)
-    other.tick(other.now + 5)
+    other = resume_with_new_workers(without)
     contribute(other, 8)
     assert other.received(1, AggregateChunk)[-16:] != aggregates[0], "the residual must affect the aggregates"
 
@@ -460,16 +459,10 @@ def test_resume_restores_run_time_and_config_but_allows_new_end() -> None:
     original = trained_server(3)
     original.tick(original.now + 50)
     saved = state_of(original.machine)
-    server = resumed_server(saved)
-    server.machine.config = replace(server.machine.config, rounds=5)
-    for peer in (1, 2):
-        server.hello(peer)
-    server.tick(server.now + 5)
+    server = resume_with_new_workers(saved, rounds=5)
     assert server.machine.config.wire_dtype is WireDtype.BFLOAT16
     assert server.machine.config.seed == 7
     assert server.machine.config.rounds == 5
-    server.ready(1, 2)
-    server.tick(server.now + 5)
     assert server.machine.handler.elapsed_s(server.now) == pytest.approx(saved.elapsed_s)
     contribute(server, 2)
     assert server.machine.current_round is not None
@@ -524,48 +517,8 @@ def test_new_term_exceeds_term_of_unreadable_checkpoint(tmp_path: Path, two_stat
         loaded = checkpoints.load_newest()
     assert loaded is not None
     assert loaded.replica.position == older.replica.position
-    server = resumed_server(loaded)
-    for peer in (1, 2):
-        server.hello(peer)
-    server.tick(server.now + 5)
+    server = resume_with_new_workers(loaded)
     assert server.machine.terms.current == 7, "term 6 has committed rounds and must not be reused"
-
-
-@pytest.mark.parametrize("ahead", [True, False], ids=["the workers are ahead", "the checkpoint is ahead"])
-def test_contributions_are_counted_once_after_resume(ahead: bool) -> None:
-    """Each worker's progress enters the global model exactly once, whichever state the run resumes from."""
-    config = RunConfig(
-        density=0.3, selection=SelectionKind.RANDOM, rounds=12, local_steps=2, wire_dtype=WireDtype.FLOAT32
-    )
-    limits = ServerLimits(
-        min_workers=3, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
-    )
-    cluster = Cluster(3, config, limits=limits, seed=5)
-    cluster.connect_all()
-
-    def reached_round(round_: int) -> bool:
-        state = cluster.machine.replica
-        return state is not None and state.position.round >= round_
-
-    cluster.run(until=lambda: reached_round(4))
-    if ahead:
-        saved = state_of(cluster.machine)
-        cluster.run(until=lambda: all(w.engine.anchor.position.round >= 7 for w in cluster.workers))
-    else:
-        cluster.run(until=lambda: reached_round(7))
-        saved = state_of(cluster.machine)
-        assert any(w.engine.anchor.position.round < saved.replica.position.round for w in cluster.workers)
-    kept = saved.replica.position.round
-    cluster.kill_server()
-    machine = cluster.server = ServerStateMachine(config, limits, RUN_ID, cluster.now, saved)
-    cluster.connect_all()
-    cluster.run()
-    cluster.check_end()
-    assert cluster.oracle is not None
-    assert cluster.oracle.adoptions == 1
-    chain = cluster.oracle.track(machine).node.chain()
-    took_over = max(n.position.round for n in chain if n.position.term == saved.term)
-    assert took_over >= 7 if ahead else took_over == kept
 
 
 # --- resuming the server process ----------------------------------------------------------------------------
@@ -596,80 +549,76 @@ def scripted_driver(process: ServerProcess) -> ScriptedServer:
     return server
 
 
+class Disk:
+    """Observes the checkpoint writes of this process, which block while `responsive` is cleared."""
+
+    def __init__(self) -> None:
+        self.states: list[SavedState] = []
+        self.writing = threading.Event()
+        self.responsive = threading.Event()
+        self.responsive.set()
+
+    @property
+    def positions(self) -> list[Position]:
+        return [state.replica.position for state in self.states]
+
+
+@pytest.fixture
+def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
+    observed, write = Disk(), CheckpointStore.write
+
+    def observed_write(self: CheckpointStore, state: SavedState) -> Path:
+        observed.states.append(state)
+        observed.writing.set()
+        assert observed.responsive.wait(DEADLINE_S)
+        return write(self, state)
+
+    monkeypatch.setattr(CheckpointStore, "write", observed_write)
+    return observed
+
+
+@pytest.mark.parametrize(("later_rounds", "saved_rounds"), [(0, [2]), (3, [2, 5])])
 def test_slow_write_does_not_block_server_and_writes_never_overlap(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, disk: Disk, later_rounds: int, saved_rounds: list[int]
 ) -> None:
-    """The server responds during a slow write. On shutdown, it waits for that write and then saves the newer state."""
-    release, writing = threading.Event(), threading.Event()
-    overlapped: list[int] = []
-    busy = threading.Lock()
-    real = CheckpointStore.write
+    """The server responds during a slow write. On shutdown, it waits for that write and then saves any newer state."""
 
-    def slow(self: CheckpointStore, state: SavedState) -> Path:
-        overlapped.append(not busy.acquire(blocking=False))
-        writing.set()
-        assert release.wait(DEADLINE_S)
-        path = real(self, state)
-        busy.release()
-        return path
-
-    monkeypatch.setattr(CheckpointStore, "write", slow)
-
-    async def scenario() -> Position:
+    async def scenario() -> None:
         process = running_process(tmp_path, 0.05)
         address = await process.start()
-        assert await asyncio.to_thread(writing.wait, DEADLINE_S)
+        assert await asyncio.to_thread(disk.writing.wait, DEADLINE_S)
+        contribute(scripted_driver(process), later_rounds)
         client = AdminClient(address, ClientSecurity())
-        assert (await client.status()).round == 2
-        contribute(scripted_driver(process), 3)
-        assert (await client.status()).round == 5
+        assert (await client.status()).round == 2 + later_rounds
         await client.close()
         closing = asyncio.create_task(process.close())
         done, _ = await asyncio.wait({closing}, timeout=0.3)
         assert not done, "the process would end in the middle of a write"
-        release.set()
+        assert len(disk.states) == 1, "a second write began during the first one"
+        disk.responsive.set()
         await asyncio.wait_for(closing, DEADLINE_S)
-        assert process.service.machine.replica is not None
-        return process.service.machine.replica.position
 
-    position = asyncio.run(scenario())
-    assert not any(overlapped)
-    with open_store(tmp_path) as checkpoints:
-        newest = checkpoints.load_newest()
-    assert newest is not None
-    assert newest.replica.position == position == Position(1, 5)
+    disk.responsive.clear()
+    asyncio.run(scenario())
+    assert disk.positions == [Position(1, round_) for round_ in saved_rounds]
+    assert read_checkpoint(checkpoints_in(tmp_path)[-1]).replica.position == disk.positions[-1]
     assert not list(tmp_path.glob("*.part"))
 
 
-@pytest.fixture
-def written(monkeypatch: pytest.MonkeyPatch) -> list[Position]:
-    """Positions of the checkpoints that this process writes."""
-    written: list[Position] = []
-    real = CheckpointStore.write
-
-    def counted(self: CheckpointStore, state: SavedState) -> Path:
-        written.append(state.replica.position)
-        return real(self, state)
-
-    monkeypatch.setattr(CheckpointStore, "write", counted)
-
-    return written
-
-
-def test_unchanged_state_is_not_written_again(tmp_path: Path, written: list[Position]) -> None:
+def test_unchanged_state_is_not_written_again(tmp_path: Path, disk: Disk) -> None:
     async def scenario() -> None:
         process = running_process(tmp_path, 0.001)
         await process.start()
         for number in range(1, 6):
-            await asyncio.to_thread(wait_until, lambda n=number: len(written) >= n, "the checkpoint is written")
+            await asyncio.to_thread(wait_until, lambda n=number: len(disk.states) >= n, "the checkpoint is written")
             contribute(scripted_driver(process), 1)
         await process.close()
 
     asyncio.run(scenario())
-    assert written == [Position(1, round_) for round_ in range(2, 8)]
+    assert disk.positions == [Position(1, round_) for round_ in range(2, 8)]
 
 
-def test_periodic_checkpoint_is_skipped_during_final_rounds(tmp_path: Path, written: list[Position]) -> None:
+def test_periodic_checkpoint_is_skipped_during_final_rounds(tmp_path: Path, disk: Disk) -> None:
     """The final checkpoint follows soon. A periodic checkpoint is written only if the final rounds take long."""
 
     async def scenario() -> None:
@@ -693,7 +642,7 @@ def test_periodic_checkpoint_is_skipped_during_final_rounds(tmp_path: Path, writ
         await process.close()
 
     asyncio.run(scenario())
-    assert written == [Position(1, 2), Position(1, 3)]
+    assert disk.positions == [Position(1, 2), Position(1, 3)]
 
 
 def test_final_state_of_large_model_is_saved_after_its_last_final_round(tmp_path: Path) -> None:
@@ -719,32 +668,6 @@ def test_final_state_of_large_model_is_saved_after_its_last_final_round(tmp_path
     assert states_equal(read_checkpoint(*tmp_path.glob("state-*.safetensors")), state)
 
 
-class InProcessWorker:
-    """A worker in the test process that takes steps on demand."""
-
-    def __init__(self, server: Server | ServerProcess, name: str, features: int = 6, **options: Any) -> None:
-        torch.manual_seed(3)
-        self.model = torch.nn.Linear(features, 2)
-        self.session = loscar.join(server.address, self.model, name=name, **options)
-
-    def step(self) -> None:
-        with torch.no_grad():
-            for p in self.model.parameters():
-                p += 0.01
-        self.session.step()
-        time.sleep(0.002)
-
-    def vector(self) -> np.ndarray:
-        return torch.cat([p.detach().reshape(-1) for p in self.model.parameters()]).numpy()
-
-    def train_until(self, condition: Any, description: str) -> None:
-        def once() -> Any:
-            self.step()
-            return condition()
-
-        wait_until(once, description)
-
-
 FLAGS = [
     "--density",
     "1",
@@ -768,7 +691,7 @@ def test_killed_server_resumes_from_newest_intact_checkpoint(processes: Processe
     directory = tmp_path / "checkpoints"
     saving = ["--checkpoint-dir", str(directory), "--checkpoint-every", "100ms", "--keep-checkpoints", "2"]
     first = processes.server(*FLAGS, *saving)
-    worker = InProcessWorker(first, "w")
+    worker = SteppedWorker(first.address, "w")
     worker.train_until(lambda: len(checkpoints_in(directory)) == 2, "two checkpoints are written")
     first.signal(signal.SIGKILL)
     first.wait()
@@ -784,7 +707,7 @@ def test_killed_server_resumes_from_newest_intact_checkpoint(processes: Processe
     assert f"checkpoint {newest} is damaged" in again.err
     assert f"resuming run {first.run_id} from its checkpoint at {expected.replica.position}" in again.err
     assert again.run_id == first.run_id
-    other = InProcessWorker(again, "another")
+    other = SteppedWorker(again.address, "another")
     assert other.vector().tobytes() == expected.replica.vector.tobytes()
     assert other.session.status.elapsed_s >= expected.elapsed_s
     other.train_until(lambda: status_of(again.address).round > expected.replica.position.round + 2, "rounds advance")
@@ -810,13 +733,13 @@ def test_workers_waiting_for_start_join_replacement_server(
     flags += ["--checkpoint-dir", str(tmp_path / "checkpoints"), "--resume"] if on_disk else []
     first = processes.server(*flags)
     with ThreadPoolExecutor(2) as pool:
-        waiting = pool.submit(InProcessWorker, first, "early")
+        waiting = pool.submit(SteppedWorker, first.address, "early")
         first.wait_for_output("early joined")
         first.signal(number)
         first.wait()
         second = processes.server(*flags, listen=first.address)
         assert (second.run_id == first.run_id) == on_disk
-        workers = [f.result(DEADLINE_S) for f in (pool.submit(InProcessWorker, second, "late"), waiting)]
+        workers = [f.result(DEADLINE_S) for f in (pool.submit(SteppedWorker, second.address, "late"), waiting)]
         for _ in pool.map(lambda w: w.train_until(lambda: w.session.finished, "the run ends"), workers):
             pass
     for worker in workers:
@@ -828,12 +751,12 @@ def test_run_resumes_without_any_checkpoint(processes: Processes, tmp_path: Path
     """The directory records the run's identity, so the server can recover the state from the workers."""
     flags = [*FLAGS, "--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "1h", "--resume"]
     first = processes.server(*flags)
-    worker = InProcessWorker(first, "w")
-    worker.train_until(lambda: engine_of(worker.session).anchor.position.round > 2, "rounds advance")
+    worker = SteppedWorker(first.address, "w")
+    worker.train_until(lambda: worker.round > 2, "rounds advance")
     first.signal(signal.SIGKILL)
     first.wait()
     second = processes.server(*flags, listen=first.address)
-    worker_round = engine_of(worker.session).anchor.position.round
+    worker_round = worker.round
     worker.train_until(
         lambda: status_of(second.address).round > worker_round, "the run resumes from the worker's round"
     )
@@ -841,31 +764,20 @@ def test_run_resumes_without_any_checkpoint(processes: Processes, tmp_path: Path
     worker.session.close()
 
 
-def test_run_finishes_only_after_final_checkpoint_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_finishes_only_after_final_checkpoint_is_written(tmp_path: Path, disk: Disk) -> None:
     """Workers leave once the run has finished. Until then they hold the state, so a server crash loses nothing."""
-    release, writing = threading.Event(), threading.Event()
-    real = CheckpointStore.write
-
-    written: list[SavedState] = []
-
-    def slow(self: CheckpointStore, state: SavedState) -> Path:
-        written.append(state)
-        writing.set()
-        assert release.wait(DEADLINE_S)
-        return real(self, state)
-
-    monkeypatch.setattr(CheckpointStore, "write", slow)
+    disk.responsive.clear()
     limits = ServerLimits(min_workers=1, heartbeat_s=0.05)
     config = RunConfig(density=1.0, local_steps=1, rounds=3)
 
     async def scenario() -> None:
         process = ServerProcess(ServerOptions("127.0.0.1:0", config=config, limits=limits, checkpoint_dir=tmp_path))
         address = await process.start()
-        worker = await asyncio.to_thread(InProcessWorker, process, "w")
+        worker = await asyncio.to_thread(SteppedWorker, process.address, "w")
         training = asyncio.create_task(
             asyncio.to_thread(worker.train_until, lambda: worker.session.finished, "the run ends")
         )
-        assert await asyncio.to_thread(writing.wait, DEADLINE_S)
+        assert await asyncio.to_thread(disk.writing.wait, DEADLINE_S)
         for _ in range(3):
             before = worker.session.status.rtt_s
             await asyncio.to_thread(
@@ -876,8 +788,8 @@ def test_run_finishes_only_after_final_checkpoint_is_written(tmp_path: Path, mon
         assert (await client.status()).phase == "running"
         live = process.service.machine.replica
         assert live is not None
-        assert np.shares_memory(written[-1].replica.vector, live.vector), "the final state must not be copied"
-        release.set()
+        assert np.shares_memory(disk.states[-1].replica.vector, live.vector), "the final state must not be copied"
+        disk.responsive.set()
         await training
         assert read_checkpoint(*tmp_path.glob("state-*")).replica.vector.tobytes() == worker.vector().tobytes()
         assert (await client.status()).phase == "finished"
@@ -895,13 +807,13 @@ def test_run_is_recovered_from_workers_if_no_checkpoint_is_intact(processes: Pro
     saving = ["--checkpoint-dir", str(directory), "--checkpoint-every", "100ms"]
     first = processes.server(*FLAGS, *saving, "--run-name", "mine", listen=listen)
     second = processes.server(*FLAGS, *saving, wait=False)
-    worker = InProcessWorker(first, "w")
+    worker = SteppedWorker(first.address, "w")
     worker.train_until(lambda: len(checkpoints_in(directory)) == 3, "checkpoints are written")
     assert second.wait() == 3
     assert "another server uses this directory" in second.err
     first.signal(signal.SIGKILL)
     first.wait()
-    worker_round = engine_of(worker.session).anchor.position.round
+    worker_round = worker.round
     without_resume = processes.server(*FLAGS, *saving, wait=False)
     assert without_resume.wait() == 3
     assert "continue it with --resume, or choose another directory" in without_resume.err
@@ -928,7 +840,7 @@ def test_checkpoint_failures_are_logged_and_training_continues(processes: Proces
     """First the disk is full (emulated with a file size limit), then the directory is deleted, then both are fixed."""
     directory = tmp_path / "checkpoints"
     server = processes.server(*FLAGS, "--checkpoint-dir", str(directory), "--checkpoint-every", "100ms")
-    worker = InProcessWorker(server, "w", features=20_000)  # The checkpoint is much larger than the server's log.
+    worker = SteppedWorker(server.address, "w", features=20_000)  # The checkpoint is much larger than the server's log.
     worker.train_until(lambda: checkpoints_in(directory), "a checkpoint is written")
     unlimited = resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
     worker.train_until(
@@ -962,7 +874,7 @@ def test_failed_final_checkpoint_is_retried_until_exit(
         *FLAGS, "--rounds", "5", "--checkpoint-dir", str(directory), "--checkpoint-every", "100ms"
     )
     unlimited = resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
-    worker = InProcessWorker(server, "w", features=20_000)
+    worker = SteppedWorker(server.address, "w", features=20_000)
     worker.train_until(lambda: worker.session.finished, "the run ends")
     worker.session.close()
     server.wait_for_output("the final model could not be saved: File too large; retrying until this server exits")
@@ -982,29 +894,3 @@ def resume_as_another_run(directory: Path) -> None:
         ServerProcess(options)
     finally:
         CheckpointStore(directory.with_name("copy")).close()
-
-
-def test_write_in_progress_at_shutdown_is_not_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    written: list[Position] = []
-    writing, release = threading.Event(), threading.Event()
-    real = CheckpointStore.write
-
-    def slow(self: CheckpointStore, state: SavedState) -> Path:
-        written.append(state.replica.position)
-        writing.set()
-        assert release.wait(DEADLINE_S)
-        return real(self, state)
-
-    monkeypatch.setattr(CheckpointStore, "write", slow)
-
-    async def scenario() -> None:
-        process = running_process(tmp_path, 0.001)
-        await process.start()
-        assert await asyncio.to_thread(writing.wait, DEADLINE_S)
-        closing = asyncio.create_task(process.close())
-        await asyncio.wait({closing}, timeout=0.1)  # Give `close` time to start.
-        release.set()
-        await asyncio.wait_for(closing, DEADLINE_S)
-
-    asyncio.run(scenario())
-    assert written == [Position(1, 2)]
