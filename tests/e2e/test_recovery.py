@@ -31,7 +31,7 @@ def test_server_crash_loses_no_contributions_in_flight(processes: Processes, cre
     held = crew.hold_round_open()
     first.signal(signal.SIGKILL)
     first.wait()
-    second = processes.server(*crew.server_flags, listen=first.address)
+    second = processes.server(*crew.server_flags, "--min-workers", "3", listen=first.address)
     crew.assert_round_resumes(second, held)
     assert "workers hold a replica of this run; recovering it" in second.err
     crew.end_and_audit(second)

@@ -38,7 +38,8 @@ def split_run(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Any:
     weights = itertools.cycle([1.0, 0.0, 0.0])
     monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _: next(weights))
     monkeypatch.setattr(WorkSplitter, "finish_if_done", lambda _: None)
-    return loscar.attach(processes.server("--min-workers", "1", "--steps", str(STEPS)).address)
+    # The outer step would change the weights of a single worker whenever a round ends during the test.
+    return loscar.attach(processes.server("--min-workers", "1", "--steps", str(STEPS), "--outer-step", "off").address)
 
 
 @pytest.fixture

@@ -50,7 +50,7 @@ def test_final_rounds_cover_the_entire_model(
         wire_dtype=wire_dtype,
         aggregation=Aggregation.MEAN,
     )
-    run.run(until=lambda: all(w.session.status.in_final_round for w in run.workers))
+    run.run(until=lambda: all(w.session.in_final_round for w in run.workers))
     mean, steps = np.mean([w.live for w in run.workers], axis=0), [w.steps for w in run.workers]
     run.run()
     run.check_end()
@@ -480,7 +480,7 @@ def test_final_round_work_is_linear_in_the_number_of_disconnected_workers(
 ) -> None:
     count = 60
     server = ScriptedServer(limits={"min_workers": count}).start(*range(1, count + 1))
-    num_lookups, original = 0, Member.worker_id.fget  # type: ignore[attr-defined]
+    num_lookups, original = 0, Member.worker_id.__get__  # type: ignore[attr-defined]
 
     def counted(member: Member) -> bytes:
         nonlocal num_lookups
