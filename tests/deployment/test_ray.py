@@ -1,4 +1,4 @@
-"""Tests of deploy/ray/job.py on a real Ray cluster with three nodes on this machine.
+"""Tests of deploy/ray-job/job.py on a real Ray cluster with three nodes on this machine.
 
 The cluster (`ray_nodes`) and the job run in their own processes, so the test process never imports Ray.
 """
@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -30,8 +30,7 @@ from safetensors.numpy import load_file
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(600),
-    # In a clone, `import ray` succeeds even without Ray, because it finds the directory deploy/ray.
-    pytest.mark.skipif(not list(metadata.distributions(name="ray")), reason="needs Ray: pip install '.[ray]'"),
+    pytest.mark.skipif(find_spec("ray") is None, reason="needs Ray: pip install '.[ray]'"),
 ]
 
 TIMEOUT_S = 200.0
@@ -96,7 +95,7 @@ class Job:
         (directory / "train.py").write_text(SCRIPT)
         worker_args = f"--worker-args=--save-model {directory / 'local.safetensors'}"
         self.process: Process = processes.python(
-            *(str(ROOT / "deploy" / "ray" / "job.py"), "--workers", "2", "--output", str(self.model), worker_args),
+            *(str(ROOT / "deploy" / "ray-job" / "job.py"), "--workers", "2", "--output", str(self.model), worker_args),
             *(*flags, "--", sys.executable, str(directory / "train.py"), str(directory), mode),
             LOSCAR_TOKEN="the token of another run",
             **cluster,

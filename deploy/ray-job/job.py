@@ -20,10 +20,9 @@ from collections import deque
 from pathlib import Path
 from typing import Any
 
+import ray
 from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-
-import ray
 
 WATCHDOG = """
 exec 3<&0 </dev/null
