@@ -23,7 +23,7 @@ import loscar
 from loscar._sync import thread_mailbox
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.host_copy import HostCopy
+from loscar._torch.host_copy import HostCopy, PendingCopy
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
@@ -237,7 +237,7 @@ def read_loss(meter: LossMeter, loss: Tensor) -> None:
 def copy_without_an_event(copy: HostCopy, values: Tensor, positions: Any) -> None:
     host = torch.empty(values.shape).pin_memory()
     host.copy_(values, non_blocking=True)
-    copy.pending_copies.append((host, torch.Event(values.device), positions))
+    copy.pending_copies.append(PendingCopy(host, torch.Event(values.device), positions))
 
 
 def upload_without_synchronization(values: Tensor, device: torch.device) -> Tensor:
