@@ -843,7 +843,7 @@ class Session:
         if reason is None:
             reason = LeaveReason.FINISHED if servers.finished else LeaveReason.LEFT
             if servers.stats.started and not servers.finished:
-                name = servers.status.name
+                name = servers.primary.communicator.status.name
                 log.warning("%s has left before the run's end: it keeps its local model, not the global one", name)
         servers.disconnect(reason, detail)
 

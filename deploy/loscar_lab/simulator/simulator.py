@@ -346,7 +346,7 @@ class Simulation:
             wire_up=[worker.uplink.bytes_sent for worker in self._workers],
             wire_down=[worker.downlink.bytes_sent for worker in self._workers],
             vectors=[session.flat_model.read_values() for session in sessions],
-            contributions=[session.status.contributions for session in sessions],
+            contributions=[session.count_contributions() for session in sessions],
         )
         if replica is not None and self._server.handler.aggregator is not None:
             assert self._server.layout is not None

@@ -105,17 +105,13 @@ class ServerGroup:
 
     @property
     def status(self) -> SessionStatus:
-        """The worker's current state, with the counters of all servers combined. Any thread may read it."""
+        """The worker's state, with the counters of all servers combined. Any thread may read it after joining."""
         communicator = self.primary.communicator
         engine_status = communicator.status
         config = engine_status.config
         assert config is not None
         stats = self.stats
         traffic = [sync.communicator.status.traffic for sync in self.model_syncs]
-        sent = sum(counters.sent for counters in traffic)
-        included = sum(counters.included for counters in traffic)
-        deferred = sum(counters.deferred for counters in traffic)
-        outstanding = sent - included - deferred
         measured_rtts_s = [connection.rtt_s for connection in self.connections if connection.rtt_s is not None]
         return SessionStatus(
             name=engine_status.name,
@@ -142,11 +138,18 @@ class ServerGroup:
             overhead_s=stats.overhead_s,
             bytes_up=sum(counters.bytes_up for counters in traffic),
             bytes_down=sum(counters.bytes_down for counters in traffic),
-            contributions={"sent": sent, "included": included, "deferred": deferred, "outstanding": outstanding},
+            contributions=self.count_contributions(),
             connected=all(connection.connected for connection in self.connections),
             reconnects=sum(connection.reconnects for connection in self.connections),
             rtt_s=max(measured_rtts_s, default=None),
         )
+
+    def count_contributions(self) -> dict[str, int]:
+        traffic = [sync.communicator.status.traffic for sync in self.model_syncs]
+        sent = sum(counters.sent for counters in traffic)
+        included = sum(counters.included for counters in traffic)
+        deferred = sum(counters.deferred for counters in traffic)
+        return {"sent": sent, "included": included, "deferred": deferred, "outstanding": sent - included - deferred}
 
     @property
     def in_final_round(self) -> bool:
