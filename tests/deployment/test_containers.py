@@ -49,7 +49,7 @@ def test_make_up_builds_only_the_default_images_in_use(overrides: list[str], def
     )
     *builds, start = (line for line in result.stdout.splitlines() if "compose" in line)
     assert start.split()[-2:] == ["up", "--detach"]
-    assert [line.partition(" build ")[2] for line in builds] == [] if default_images is None else [default_images]
+    assert [line.partition(" build ")[2] for line in builds] == ([] if default_images is None else [default_images])
 
 
 def test_env_example_lists_every_variable_with_its_default() -> None:

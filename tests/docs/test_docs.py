@@ -5,11 +5,9 @@ from __future__ import annotations
 import ast
 import importlib.util
 import json
-import os
 import re
 import shlex
 import subprocess
-import sys
 import textwrap
 import unicodedata
 from collections.abc import Iterator
@@ -18,6 +16,7 @@ from types import ModuleType
 
 import pytest
 from doc_pages import FENCE, PAGES, ROOT, fences, shown_commands
+from processes import Processes
 
 from benchmarks import _bench, figures
 from loscar_cli import options
@@ -219,45 +218,14 @@ def test_commands_are_found() -> None:
 
 
 @pytest.mark.slow
-def test_training_loop_example_runs(tmp_path: Path) -> None:
+def test_training_loop_example_runs(processes: Processes, tmp_path: Path) -> None:
     """Run the first script of the training loop guide in two processes against a real server."""
     page = ROOT / "docs" / "guides" / "training-loop.md"
     example = next(body for _, body in fences(page) if body.startswith("import sys"))
     script = tmp_path / "train.py"
     script.write_text(example, encoding="utf-8")
-    environment = dict(os.environ, OMP_NUM_THREADS="1")
-    command = [sys.executable, "-m", "loscar_cli", "server", "--listen", "127.0.0.1:0", "--json"]
-    command += ["--min-workers", "2", "--rounds", "5", "--local-steps", "5", "--linger", "0s"]
-    processes: list[subprocess.Popen[str]] = []
-
-    def start(arguments: list[str]) -> subprocess.Popen[str]:
-        processes.append(
-            subprocess.Popen(
-                arguments,
-                text=True,
-                env=environment,
-                cwd=tmp_path,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT if processes else subprocess.DEVNULL,
-            )
-        )
-        return processes[-1]
-
-    try:
-        server = start(command)
-        assert server.stdout is not None
-        address = json.loads(server.stdout.readline())["listening"]
-        workers = [start([sys.executable, str(script), address]) for _ in range(2)]
-        for worker in workers:
-            output, _ = worker.communicate(timeout=90)
-            assert worker.returncode == 0, output
-            assert "the run is over" in output
-        server.communicate(timeout=30)
-        assert server.returncode == 0
-    finally:
-        for process in processes:
-            if process.poll() is None:
-                process.kill()
-            process.wait()
-            if process.stdout is not None:
-                process.stdout.close()
+    server = processes.server("--min-workers", "2", "--rounds", "5", "--local-steps", "5", "--linger", "0s")
+    for worker in [processes.python(str(script), server.address, cwd=tmp_path) for _ in range(2)]:
+        assert worker.wait(90) == 0, worker.err
+        assert "the run is over" in worker.out
+    assert server.wait() == 0

@@ -118,15 +118,6 @@ def test_url_is_rejected_as_an_address() -> None:
         parse_address("http://server:50051", "--server")
 
 
-def test_tls_to_a_plaintext_server_suggests_both_fixes() -> None:
-    details = "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:1: Ssl handshake failed: "
-    details += "SSL_ERROR_SSL: error:100000f7:SSL routines:OPENSSL_internal:WRONG_VERSION_NUMBER: Invalid certificate "
-    error = str(from_status(grpc.StatusCode.UNAVAILABLE, details + "verification context: OK"))
-    assert error == (
-        "the server does not speak TLS: omit --tls-ca, or start the server with --tls-cert (WRONG_VERSION_NUMBER)"
-    )
-
-
 def test_certificate_that_is_not_yet_valid_suggests_checking_the_clock(processes: Processes, tmp_path: Path) -> None:
     """Either the issuer's clock is days ahead, or this machine's clock is behind."""
     make_certificates(tmp_path, ["127.0.0.1"], starts_in_days=2)

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -204,8 +205,7 @@ def test_worker_reconnects_through_a_forwarder(
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # gRPC must ignore this proxy.
     server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
     join_url = json.loads(server.out)["join"]
-    gate = SwitchableProxy(server.address)
-    try:
+    with closing(SwitchableProxy(server.address)) as gate:
         forwarded_url = join_url.replace(
             server.address, f"127.0.0.1:1,{gate.address}"
         )  # The first address is unreachable.
@@ -216,8 +216,6 @@ def test_worker_reconnects_through_a_forwarder(
             wait_until(lambda: session.step() or session.status.connected, "the worker reconnects")
             assert session.status.reconnects == 1
             session.close()
-    finally:
-        gate.close()
 
 
 # --- Impostors ---

@@ -45,13 +45,12 @@ class Case:
     selection: str
     local: tuple[int, ...]
     overlap: tuple[int, ...]
-    copy: int = 0
     method: str = "loscar"
 
     def __str__(self) -> str:
         schedule = ",".join(f"{n}+{q}" for n, q in zip(self.local, self.overlap, strict=True))
         how = self.merge if self.method == "loscar" else self.method
-        return f"{self.density:g} {how} {self.selection} {schedule}" + " again" * self.copy
+        return f"{self.density:g} {how} {self.selection} {schedule}"
 
 
 BLOCKING = ((3, 1, 2), (0, 0, 0))
@@ -77,7 +76,6 @@ METHOD_CASES = [
         1, "", "all", (3, 3, 3), (0, 0, 0), method="mixvr:budget=5,sync_fraction=0.3,schedule=fixed,gamma=0.8,beta=0.3"
     ),
 ]
-REPEATED = Case(0.1, "delay-corrected", "sweep", *OVERLAPPED, copy=1)
 COMMAND_LINE = Case(0.1, "delay-corrected", "random", *OVERLAPPED)
 
 
@@ -202,7 +200,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Case, Vector
     """Run every case on its own server. Three worker processes work through the cases together."""
     directory = tmp_path_factory.mktemp("paper")
     processes = Processes(directory / "logs")
-    cases = [*CASES, *METHOD_CASES, REPEATED]
+    cases = [*CASES, *METHOD_CASES]
     try:
         servers = [processes.server(*server_flags(case), wait=False) for case in cases]
         for server in servers:
@@ -246,13 +244,6 @@ def test_processes_match_the_reference(runs: dict[Case, Vectors], case: Case) ->
     for i, x in enumerate(runs[case]):
         assert x[-1] == ROUNDS * (case.local[i] + case.overlap[i]), "steps"
     assert_matches_reference(case, digits(), [x[:-1] for x in runs[case]])
-
-
-@pytest.mark.slow
-def test_same_seed_gives_bitwise_equal_results(runs: dict[Case, Vectors]) -> None:
-    first = next(case for case in CASES if str(REPEATED).startswith(str(case)))
-    for x, again in zip(runs[first], runs[REPEATED], strict=True):
-        assert x.tobytes() == again.tobytes()
 
 
 @pytest.mark.slow

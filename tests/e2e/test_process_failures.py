@@ -7,6 +7,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +15,10 @@ import psutil
 import pytest
 from audited_workers import SwitchableProxy
 from paths import HARNESS
-from processes import Process, Processes, Server, alive, descendants, free_address, status_of, wait_until
+from processes import Process, Processes, alive, departures, descendants, free_address, status_of, wait_until
 
 import loscar
 from loscar.tasks import load_task
-from loscar_core.server.status import DepartureStatus
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -31,15 +31,6 @@ def _in_harness_directory(monkeypatch: pytest.MonkeyPatch) -> None:
 def worker(processes: Processes, address: str, *options: str, task: str = "tiny_task:Tiny") -> Process:
     flags = ["--server", address, "--task", task, "--step-time", "2ms", "--threads", "1"]
     return processes.loscar("worker", *flags, *options, cwd=HARNESS)
-
-
-def departure(server: Server, name: str) -> DepartureStatus:
-    """Wait until a member has left, and return its latest departure."""
-    departures = wait_until(
-        lambda: [d for d in status_of(server.address).departures if d.name == name], f"{name} has left"
-    )
-    last: DepartureStatus = departures[-1]
-    return last
 
 
 def wait_for_rounds(address: str, rounds: int = 3) -> None:
@@ -222,19 +213,19 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
     diverging = worker(processes, server.address, "--name", "nan", task="tiny_task:Diverging")
     staying = worker(processes, server.address, "--name", "stay", "--output", str(tmp_path))
     assert diverging.wait() == 13
-    assert departure(server, "nan").reason == "failed"
-    assert "not finite" in departure(server, "nan").detail
+    assert departures(server, "nan")[-1].reason == "failed"
+    assert "not finite" in departures(server, "nan")[-1].detail
     state.parent.rmdir()
     signaled[0].signal(signal.SIGTERM)
     signaled[1].signal(signal.SIGINT)
     assert [w.wait() for w in signaled] == [0, 0]
     for process, name in zip(signaled, ("term", "int"), strict=True):
-        assert departure(server, name).reason == "left"
+        assert departures(server, name)[-1].reason == "left"
         assert process.out == ""
         assert process.err.count("leaving after this step; once more to stop at once\n") == 1
     assert f"--checkpoint {state} cannot be written" in signaled[0].err
     killed.signal(signal.SIGKILL)
-    assert departure(server, "kill").reason == "stream-closed"
+    assert departures(server, "kill")[-1].reason == "stream-closed"
     wait_for_rounds(server.address)
     assert [m.name for m in status_of(server.address).members] == ["stay"]
     server.end_run()
@@ -273,7 +264,7 @@ def test_worker_waiting_for_the_run_to_start_leaves_immediately(processes: Proce
     wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the worker joins")
     waiting.signal(signal.SIGINT)
     assert waiting.wait() == 130
-    assert departure(server, "alone").reason == "left"
+    assert departures(server, "alone")[-1].reason == "left"
     server.signal(signal.SIGINT)
     assert server.wait() == 143, "a server without a run must pause"
 
@@ -282,15 +273,12 @@ def test_worker_waiting_for_the_run_to_start_leaves_immediately(processes: Proce
 def test_worker_interrupted_before_its_welcome_leaves_cleanly(processes: Processes) -> None:
     """The server has received the worker's hello, but the reply is still in transit on a slow link."""
     server = processes.server("--min-workers", "2")
-    gate = SwitchableProxy(server.address, "rtt=2s")
-    try:
+    with closing(SwitchableProxy(server.address, "rtt=2s")) as gate:
         waiting = worker(processes, gate.address, "--name", "alone")
         wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the hello arrives")
         waiting.signal(signal.SIGINT)
         assert waiting.wait() == 130
-        assert departure(server, "alone").reason == "left"
-    finally:
-        gate.close()
+        assert departures(server, "alone")[-1].reason == "left"
 
 
 def test_waiting_worker_is_notified_when_the_run_is_stopped(processes: Processes) -> None:

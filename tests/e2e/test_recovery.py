@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import threading
+from contextlib import closing
 
 import numpy as np
 import pytest
@@ -90,8 +91,7 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
 def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Processes, crew: AuditedWorkers) -> None:
     """The new worker starts an unconfirmed run. When the others return, its progress joins the recovered run."""
     first = processes.server(*crew.server_flags, "--min-workers", "2")
-    gate = SwitchableProxy(first.address)
-    try:
+    with closing(SwitchableProxy(first.address)) as gate:
         crew.join(dict.fromkeys(("w0", "w1"), gate.address))
         crew.wait_for_rounds(first)
         gate.disable()
@@ -105,8 +105,6 @@ def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Process
         crew.wait_for_rounds(second)
         assert crew.events("running")[-1]["recovered"], "the run restarted from the beginning"
         crew.end_and_audit(second)
-    finally:
-        gate.close()
 
 
 @pytest.mark.slow
@@ -202,9 +200,6 @@ def test_server_waits_until_its_workers_have_the_final_model(processes: Processe
     """The transfer takes longer than the server's shutdown timeout, and `--linger` is zero."""
     server = processes.server("--min-workers", "1", "--rounds", "2", "--density", "0.01", "--linger", "0s")
     gate = SwitchableProxy(server.address, "down=8mbit")
-    try:
-        with loscar.join(gate.address, nn.Linear(2_000_000, 1)) as session:
-            assert session.finish(timeout_s=60)
-            assert server.wait() == 0, "the server must exit while the session is still open"
-    finally:
-        gate.close()
+    with closing(gate), loscar.join(gate.address, nn.Linear(2_000_000, 1)) as session:
+        assert session.finish(timeout_s=60)
+        assert server.wait() == 0, "the server must exit while the session is still open"

@@ -20,7 +20,7 @@ import grpc
 import psutil
 from preloaded_cli import ForkedCommand
 
-from loscar_core.server.status import RunStatus
+from loscar_core.server.status import DepartureStatus, RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.channel import STATUS_METHOD
@@ -230,6 +230,16 @@ class Processes:
         """Kill every started process and its descendants."""
         for process in self._started:
             kill_tree(process.popen)
+
+
+def departures(server: Server, name: str, count: int = 1) -> list[DepartureStatus]:
+    """Wait until worker `name` has left `count` times, and return its departures, oldest first."""
+
+    def enough_departures() -> list[DepartureStatus] | None:
+        found = [departure for departure in status_of(server.address).departures if departure.name == name]
+        return found if len(found) >= count else None
+
+    return wait_until(enough_departures, f"{name} has left {count} times")
 
 
 def status_of(address: str) -> RunStatus:

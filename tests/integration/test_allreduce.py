@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 
 import grpc
@@ -170,8 +171,7 @@ def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
     processes: Processes, crew: AuditedWorkers, pool: ThreadPoolExecutor
 ) -> None:
     server = processes.server(*crew.server_flags, "--min-workers", "3")
-    gate = SwitchableProxy(server.address)
-    try:
+    with closing(SwitchableProxy(server.address)) as gate:
         crew.join({"w0": server.address, "w1": server.address, "w2": gate.address})
         values = {name: torch.randn(600_000) for name in NAMES}
         calls = [pool.submit(crew.sessions["w2"].all_reduce, values["w2"])]
@@ -190,8 +190,6 @@ def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
         means = [call.result(DEADLINE_S) for call in calls]
         torch.testing.assert_close(means[0], torch.stack(list(values.values())).mean(0))
         assert all(torch.equal(mean, means[0]) for mean in means)
-    finally:
-        gate.close()
 
 
 def test_invalid_arguments_are_rejected_before_anything_is_sent(processes: Processes, crew: AuditedWorkers) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes, Server, status_of, wait_until
+from processes import Processes, Server, departures, status_of
 from safetensors.numpy import load_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
@@ -99,16 +99,6 @@ def second_worker(server: Server, model: nn.Module, net: Net, step_s: float = 0.
             server.popen.kill()
             raise
         assert plain.result(60).finished
-
-
-def departures(server: Server, name: str, times: int = 1) -> list[tuple[str, str]]:
-    """Wait until worker `name` has left `times` times, and return the reason and detail of each departure."""
-
-    def matching() -> list[Any]:
-        return [d for d in status_of(server.address).departures if d.name == name]
-
-    wait_until(lambda: len(matching()) >= times, f"{name} has left {times} times")
-    return [(d.reason, d.detail) for d in matching()]
 
 
 def included_count(state: dict[str, Any]) -> int:
@@ -199,7 +189,7 @@ def test_lightning_trains_until_the_run_finishes(
     assert module.inner.forwards == accumulate * session.steps
     assert session.status.contributions["included"] == 7
     assert np.array_equal(module.inner.vector(), other.inner.vector())
-    assert departures(server, "lightning")[0][0] == "finished"
+    assert departures(server, "lightning")[0].reason == "finished"
 
 
 def test_lightning_with_the_same_max_steps_as_the_run_saves_the_global_model(
@@ -309,7 +299,8 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
     lightning_trainer(lightning, tmp_path, callback, Watch(), max_steps=4).fit(module, DataLoader(Samples(), 4))
     assert losses == pytest.approx(seen[ACCUMULATE - 1 :: ACCUMULATE])
     assert len(losses) == 4
-    assert departures(server, "lightning") == [("finished", "")]
+    [departure] = departures(server, "lightning")
+    assert (departure.reason, departure.detail) == ("finished", "")
 
 
 def test_lightning_reports_an_exception_to_the_server(processes: Processes, lightning: Any, tmp_path: Path) -> None:
@@ -323,7 +314,9 @@ def test_lightning_reports_an_exception_to_the_server(processes: Processes, ligh
     trainer = lightning_trainer(lightning, tmp_path, callback, saver, enable_checkpointing=True)
     with pytest.raises(ArithmeticError):
         trainer.fit(module, DataLoader(Samples(), 4))
-    assert departures(server, "lightning") == [("failed", "ArithmeticError: the batch is broken")]
+    assert [(d.reason, d.detail) for d in departures(server, "lightning")] == [
+        ("failed", "ArithmeticError: the batch is broken")
+    ]
     # The worker can also resume from the checkpoint that Lightning saves on an exception.
     module.inner.fails_at = None
     again = LoscarCallback(server.address)
@@ -356,7 +349,7 @@ def test_lightning_checkpoint_resumes_the_worker(processes: Processes, lightning
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
     assert session.status.contributions["included"] > included_count(saved)
     assert resumed.optimizer_steps == 7
-    assert [reason for reason, _ in departures(server, "returning", 2)] == ["failed", "finished"]
+    assert [d.reason for d in departures(server, "returning", 2)] == ["failed", "finished"]
 
 
 def test_lightning_trainer_with_fsdp_is_rejected(lightning: Any) -> None:
@@ -424,7 +417,7 @@ def test_huggingface_trains_until_the_run_finishes(processes: Processes, hugging
     reported = servers.stats.make_report(servers.primary.communicator.status).loss  # Mean since the last heartbeat.
     assert reported is not None
     assert min(losses) - 1e-6 <= reported <= max(losses) + 1e-6
-    assert departures(server, "huggingface")[0][0] == "finished"
+    assert departures(server, "huggingface")[0].reason == "finished"
 
 
 def test_huggingface_progress_bar_follows_the_run(
@@ -531,7 +524,9 @@ def test_huggingface_reports_an_exception_to_the_server(processes: Processes, hu
     trainer = huggingface_trainer(huggingface, tmp_path, model, callback)
     with pytest.raises(ArithmeticError), callback:
         trainer.train()
-    assert departures(server, "inside") == [("failed", "ArithmeticError: the batch is broken")]
+    assert [(d.reason, d.detail) for d in departures(server, "inside")] == [
+        ("failed", "ArithmeticError: the batch is broken")
+    ]
 
     # Without a `with` block, the session stays open until the next training starts.
     model = Net()
@@ -544,7 +539,7 @@ def test_huggingface_reports_an_exception_to_the_server(processes: Processes, hu
     assert left_open.status.connected
     huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=2).train()
     assert callback.session is not left_open
-    assert [reason for reason, _ in departures(server, "outside", 2)] == ["left", "finished"]
+    assert [d.reason for d in departures(server, "outside", 2)] == ["left", "finished"]
 
 
 def test_huggingface_checkpoint_resumes_the_worker(
@@ -585,7 +580,7 @@ def test_huggingface_checkpoint_resumes_the_worker(
     assert session is not None
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
     assert session.status.contributions["included"] > included_count(saved)
-    assert [reason for reason, _ in departures(server, "returning", 2)] == ["failed", "finished"]
+    assert [d.reason for d in departures(server, "returning", 2)] == ["failed", "finished"]
 
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")  # The last checkpoint of a run has no session.
     with caplog.at_level(logging.WARNING), LoscarCallback(server.address, name="new") as callback:

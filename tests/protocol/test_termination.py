@@ -288,25 +288,18 @@ def test_final_round_waits_for_recently_disconnected_workers(lost: int, when: st
     assert_no_progress_lost(run)
 
 
-def test_final_round_waits_for_a_disconnected_worker_at_most_the_recovery_timeout() -> None:
-    run = stopping_cluster(3)
-    lost = run.workers[2]
-    run.cut(lost)
-    start_s = run.now
-    run.run(until=lambda: run.finished)
-    assert 60 <= run.now - start_s < 61
-    run.connect(lost)  # The late worker also gets the global model.
-    run.run()
-    run.check_end()
-
-
-def test_stopping_run_without_workers_ends_after_the_recovery_timeout() -> None:
+@pytest.mark.parametrize("lost", [1, 2], ids=["one worker", "all workers"])
+def test_final_round_waits_for_disconnected_workers_at_most_the_recovery_timeout(lost: int) -> None:
     run = stopping_cluster(2)
-    for worker in run.workers:
+    for worker in run.workers[:lost]:
         run.cut(worker)
     start_s = run.now
     run.run(until=lambda: run.finished)
     assert 60 <= run.now - start_s < 61
+    for worker in run.workers[:lost]:
+        run.connect(worker)  # The late workers also get the global model.
+    run.run()
+    run.check_end()
 
 
 def test_final_round_waits_longer_for_a_slow_worker_than_training_rounds() -> None:

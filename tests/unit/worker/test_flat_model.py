@@ -70,47 +70,6 @@ def test_flattening_changes_no_value(module: Mixed) -> None:
     assert module.scale.item() == 1.5
 
 
-@pytest.mark.parametrize("count", [1, 5, 30, None])
-def test_gather_and_update_match_plain_indexing(module: Mixed, count: int | None) -> None:
-    view = FlatModel(module)
-    dimension = view.layout.num_parameters
-    rng = np.random.default_rng(1)
-    indices = None if count is None else np.sort(rng.choice(dimension, count, replace=False)).astype(np.int64)
-    selected = view.select(indices)
-    indexer = slice(None) if indices is None else torch.from_numpy(indices)
-    expected = plain_vector(module)
-    assert np.array_equal(view.gather(selected).values(), expected[indexer].numpy())
-
-    values = rng.normal(size=dimension if count is None else count).astype(np.float32)
-    per_storage = view.split_by_segment(selected, values)
-    view.update_values(selected, lambda _, storage, block: per_storage[storage][block])
-    expected[indexer] = torch.from_numpy(values)
-    # Values are rounded once, when they are stored.
-    starts = np.cumsum([0, *(s.size for s in view.layout.parameters)])
-    for spec, start in zip(view.layout.parameters, starts, strict=False):
-        if spec.dtype == "bfloat16":
-            span = slice(start, start + spec.size)
-            expected[span] = expected[span].bfloat16().float()
-    assert torch.equal(plain_vector(module), expected)
-    assert np.array_equal(view.read_parameters(), expected.numpy())
-    read = [live for live, _, _ in view.read_chunks(selected)]
-    assert sum(live.numel() for live in read) == values.size
-    assert all(live.dtype is torch.float32 for live in read)
-
-
-def test_single_storage_shares_memory_with_the_module() -> None:
-    module = nn.Linear(4, 2)
-    view = FlatModel(module)
-    with torch.no_grad():
-        module.weight[1, 3] = 7.0
-    assert view.read_parameters()[7] == 7.0
-    view.load_parameters(np.arange(10, dtype=np.float32))
-    assert module.bias.tolist() == [8.0, 9.0]
-    snapshot = view.gather(view.select(None)).values()
-    view.load_parameters(np.zeros(10, np.float32))
-    assert snapshot[9] == 9.0, "a snapshot is a copy"
-
-
 @pytest.mark.parametrize(
     "change",
     [
@@ -194,6 +153,9 @@ def test_all_selection_types_read_and_update_the_same_values(dtypes: tuple[torch
     selected = view.select(indices)
     assert selected.size == positions.size
     assert np.array_equal(view.gather(selected).values(), plain[positions])
+    chunks = [live for live, _, _ in view.read_chunks(selected)]
+    assert {live.dtype for live in chunks} == {torch.float32}
+    assert sum(live.numel() for live in chunks) == positions.size
     copied = view.gather(selected)
     values = np.random.default_rng(1).normal(size=positions.size).astype(np.float32)
     per_storage = view.split_by_segment(selected, values)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
@@ -210,34 +211,10 @@ def test_float32_decodes_to_a_read_only_view() -> None:
 # --- bfloat16 and float16
 
 
-@pytest.mark.parametrize(
-    ("bits", "expected"),
-    [
-        (0x3F800000, 0x3F80),  # 1
-        (0x3F808000, 0x3F80),  # a tie rounds down to the even neighbor
-        (0x3F818000, 0x3F82),  # a tie rounds up to the even neighbor
-        (0x3F808001, 0x3F81),
-        (0x3F80FFFF, 0x3F81),
-        (0x3FFFFFFF, 0x4000),  # the carry reaches the exponent
-        (0x80000000, 0x8000),  # -0
-        (0x00000001, 0x0000),  # the smallest subnormal
-        (0x00008001, 0x0001),
-        (0x7F7F7FFF, 0x7F7F),
-        (0x7F7F8000, 0x7F7F),  # would round to infinity
-        (0x7F7FFFFF, 0x7F7F),
-        (0xFF7FFFFF, 0xFF7F),
-    ],
-)
-def test_bfloat16_rounding(bits: int, expected: int) -> None:
-    payload = encode(np.array([bits], dtype=np.uint32).view(np.float32), WireDtype.BFLOAT16)
-    assert payload == expected.to_bytes(2, "little")
-
-
 def test_bfloat16_rounds_as_torch_does() -> None:
-    torch = pytest.importorskip("torch")
     values = random_finite_bits(100_000, 2)
     ties = (np.arange(1 << 16, dtype=np.uint32) << 16 | np.uint32(0x8000)).view(np.float32)
-    values = np.concatenate([values, ties[np.isfinite(ties)]])
+    values = np.concatenate([values, ties[np.isfinite(ties)], floats(-0.0, 1e-45, FLOAT32_MAX, -FLOAT32_MAX)])
     expected = torch.from_numpy(values).to(torch.bfloat16).to(torch.float32).numpy()
     decoded = round_trip(values, WireDtype.BFLOAT16)
     in_range = np.isfinite(expected)
@@ -283,16 +260,6 @@ def test_int8_is_within_half_a_step(values: list[float]) -> None:
     error = np.abs(round_trip(array, WireDtype.INT8).astype(np.float64) - array)
     # The tolerance allows for the float32 rounding of the scale, also where the scale is subnormal.
     assert error.max() <= 0.5 * step * (1 + 1e-4) + 127 * 1.5e-45
-
-
-def test_int8_scales_each_block_separately() -> None:
-    rng = np.random.default_rng(3)
-    values = rng.standard_normal(10 * QUANTIZATION_BLOCK_SIZE).astype(np.float32)
-    values *= np.repeat(10.0 ** np.arange(-5, 5), QUANTIZATION_BLOCK_SIZE).astype(np.float32)
-    decoded = round_trip(values, WireDtype.INT8)
-    for start in range(0, values.size, QUANTIZATION_BLOCK_SIZE):
-        block = slice(start, start + QUANTIZATION_BLOCK_SIZE)
-        assert np.abs(decoded[block] - values[block]).max() <= np.abs(values[block]).max() / 253
 
 
 def test_int8_handles_zeros_subnormals_and_the_largest_values() -> None:

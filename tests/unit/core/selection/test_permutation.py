@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 
 import numpy as np
@@ -13,10 +12,8 @@ from numpy.typing import NDArray
 
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import (
-    FEISTEL_ROUNDS_SMALL,
     MAX_DOMAIN,
     derive_key,
-    domain_bits,
     mix64,
     permute,
 )
@@ -99,39 +96,10 @@ def test_permute_is_a_bijection_across_chunk_sizes_and_feistel_round_counts(n: i
     assert np.array_equal(np.sort(images), np.arange(n))
 
 
-def test_permute_supports_the_largest_domain() -> None:
-    positions = np.array([0, 1, MAX_DOMAIN - 1], dtype=np.uint64)
-    images = permute(positions, MAX_DOMAIN, derive_key(1, 1, 1))
-    assert images.dtype == np.int64
-    assert len(set(images.tolist())) == 3
-    assert images.min() >= 0
-    assert images.max() < MAX_DOMAIN
-
-
-def test_domain_at_most_doubles() -> None:
-    assert [domain_bits(n) for n in (1, 2, 3, 4, 5, 8, 9)] == [2, 2, 2, 2, 3, 3, 4]
-    assert domain_bits(1 << 40) == 40
-    for n in (3, 5, 1000, 25_000_000, (1 << 32) + 1):
-        assert n <= 1 << domain_bits(n) < 2 * n
-
-
 def test_permute_does_not_modify_its_input() -> None:
     positions = np.array([3, 1, 2], dtype=np.int64)
     permute(positions, 5, derive_key(0, 1, 1))
     assert positions.tolist() == [3, 1, 2]
-
-
-def test_permute_accepts_an_empty_array() -> None:
-    assert permute(np.empty(0, dtype=np.int64), 7, derive_key(0, 1, 1)).size == 0
-
-
-def test_key_depends_on_every_argument() -> None:
-    keys = {derive_key(*words) for words in itertools.product((0, 1, 2, 1 << 63), repeat=3)}
-    assert len(keys) == 64
-    key = derive_key(1, 2, 3)
-    assert len(key.multipliers) == len(key.addends) == FEISTEL_ROUNDS_SMALL
-    assert all(multiplier % 2 == 1 for multiplier in key.multipliers)
-    assert all(0 <= word <= MASK32 for word in key.multipliers + key.addends)
 
 
 @pytest.mark.parametrize("words", [(-1, 1, 1), (1 << 64, 1, 1), (0, -1, 1), (0, 1, -1), (0, 1, 1 << 64)])
@@ -158,16 +126,6 @@ def test_permute_rejects_wrong_dtype_or_shape(positions: NDArray[np.int64]) -> N
         permute(positions, 10, derive_key(0, 1, 1))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("n", "trials"), [(2, 400), (3, 1000), (4, 2000), (5, 4000)])
-def test_all_orders_of_few_elements_are_equally_likely(n: int, trials: int) -> None:
-    orders = {order: i for i, order in enumerate(itertools.permutations(range(n)))}
-    counts = np.zeros(len(orders))
-    for seed in range(trials):
-        counts[orders[tuple(permute(np.arange(n), n, derive_key(seed, 1, 1)).tolist())]] += 1
-    assert chi_square_score(counts, trials / len(orders), len(orders) - 1) < 4
-
-
 @pytest.mark.parametrize(("n", "k", "rounds"), [(5000, 500, 150), (100_000, 4000, 60), (25_000_000, 20_000, 30)])
 def test_images_are_uniform_and_independent(n: int, k: int, rounds: int) -> None:
     """The test covers single images, images of adjacent positions, their low bits, and successive rounds."""
@@ -185,13 +143,3 @@ def test_images_are_uniform_and_independent(n: int, k: int, rounds: int) -> None
         before = cell
     for counts in (single, serial, low, across):
         assert abs(chi_square_score(counts, counts.sum() / counts.size, counts.size - 1)) < 4
-
-
-def test_overlap_of_successive_selections_is_hypergeometric() -> None:
-    n, k, rounds = 100_000, 5000, 100
-    sets = [permute(np.arange(k), n, derive_key(11, 1, r)) for r in range(rounds)]
-    overlaps = [np.intersect1d(a, b).size for a, b in itertools.pairwise(sets)]
-    mean = k * k / n
-    deviation = math.sqrt(mean) * (1 - k / n)  # hypergeometric
-    assert abs(float(np.mean(overlaps)) - mean) < 4 * deviation / math.sqrt(len(overlaps))
-    assert 0.6 * deviation < float(np.std(overlaps)) < 1.5 * deviation

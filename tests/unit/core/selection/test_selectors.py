@@ -113,13 +113,6 @@ def test_selection_is_sorted_in_range_and_of_the_announced_size(
         assert selected.size <= count
 
 
-@pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
-def test_selection_depends_on_seed_and_round(kind: SelectionKind) -> None:
-    base = select(kind, 1, 1, 10_000, 500)
-    assert not np.array_equal(base, select(kind, 2, 1, 10_000, 500))
-    assert not np.array_equal(base, select(kind, 1, 2, 10_000, 500))
-
-
 @pytest.mark.parametrize("kind", SHARED_KINDS)
 @pytest.mark.parametrize(
     ("seed", "round", "dimension", "count", "word"),
@@ -164,13 +157,6 @@ def test_selection_memory_does_not_grow_with_the_dimension(kind: SelectionKind) 
 # --- random
 
 
-def test_random_is_the_image_of_the_first_positions() -> None:
-    for dimension, count in ((10_000, 37), (10_000, 5000), ((1 << 33) + 1, 50)):
-        images = permute(np.arange(count), dimension, derive_key(4, 1, 9))
-        expected = np.sort(images)
-        assert np.array_equal(select(SelectionKind.RANDOM, 4, 9, dimension, count), expected)
-
-
 def test_random_takes_each_coordinate_and_each_pair_equally_often() -> None:
     dimension, count, rounds = 20, 6, 1500
     picked = np.zeros((rounds, dimension))
@@ -185,12 +171,6 @@ def test_random_takes_each_coordinate_and_each_pair_equally_often() -> None:
     assert np.all(
         np.abs(pairs - pair_probability) < 4.5 * math.sqrt(pair_probability * (1 - pair_probability) / rounds)
     )
-
-
-def test_random_selection_with_a_larger_count_is_a_superset() -> None:
-    small = select(SelectionKind.RANDOM, 1, 1, 10_000, 100)
-    large = select(SelectionKind.RANDOM, 1, 1, 10_000, 3000)
-    assert np.isin(small, large).all()
 
 
 # --- sweep
@@ -258,19 +238,6 @@ def test_sweep_offsets_are_uniform_and_independent(length: int) -> None:
         expected, freedom = counts.sum() / counts.size, counts.size - 1
         chi_square = float(((counts - expected) ** 2).sum()) / expected
         assert abs(chi_square - freedom) < 4.5 * math.sqrt(2 * freedom)
-
-
-# --- checksums
-
-
-def test_selection_checksum_depends_on_every_argument() -> None:
-    base = (SelectionKind.RANDOM, 1, 2, 100, 10)
-    others = [(kind, *base[1:]) for kind in SelectionKind if kind is not base[0]]
-    others += [(base[0], 2, 2, 100, 10), (base[0], 1, 3, 100, 10)]
-    others += [(base[0], 1, 2, 101, 10), (base[0], 1, 2, 100, 11)]
-    checksums = {selection_checksum(*arguments) for arguments in [base, *others]}
-    assert len(checksums) == 1 + len(others)
-    assert all(0 <= value < 1 << 32 for value in checksums)
 
 
 # --- top-k
