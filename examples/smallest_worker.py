@@ -196,7 +196,7 @@ def unpack(chunk: pb.SnapshotChunk) -> np.ndarray:
 
 class Member:
     def __init__(self, name: str, x: np.ndarray) -> None:
-        self.x, self.anchor = x, x.copy()
+        self.x, self.replica = x, x.copy()
         self.random = np.random.default_rng(zlib.crc32(name.encode()))
         self.incarnation = os.urandom(16)  # New for each stream, so that nothing is counted twice.
         self.outgoing: queue.SimpleQueue[pb.WorkerMessage | None] = queue.SimpleQueue()
@@ -249,9 +249,9 @@ class Member:
     def on_snapshot_chunk(self, m: pb.SnapshotChunk) -> None:
         if m.kind == pb.SNAPSHOT_KIND_CATCH_UP:
             values = unpack(m)
-            self.anchor[m.offset : m.offset + values.size] = values
+            self.replica[m.offset : m.offset + values.size] = values
             if m.offset + values.size == m.total:
-                self.x[:] = self.anchor
+                self.x[:] = self.replica
                 self.ready()
 
     def ready(self) -> None:
@@ -267,7 +267,7 @@ class Member:
         previous, self.plan = self.plan, plan
         if plan.kind == pb.ROUND_KIND_END:
             if previous is not None and previous.kind == pb.ROUND_KIND_FINAL:
-                self.x[:] = self.anchor  # All workers drop the last round's rounding error.
+                self.x[:] = self.replica  # All workers drop the last round's rounding error.
             self.finished = True
             self.send(leave=pb.Leave(reason="finished"))
             self.outgoing.put(None)
@@ -286,13 +286,13 @@ class Member:
             self.steps += self.config.local_steps or 10
         # The server weights contributions by step count. Each coordinate is sent every size / count rounds.
         unsent_steps = min(self.steps, (self.config.local_steps or 10) * self.x.size // plan.count)
-        self.sent = self.x[self.indices] - self.anchor[self.indices]
+        self.sent = self.x[self.indices] - self.replica[self.indices]
         words = 2, plan.selection, self.config.seed, plan.round, self.x.size, plan.count
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
         size = bucket_size(self.sent.size)
         for bucket, start in enumerate(range(0, self.sent.size, size)):
             values = encode(self.sent[start : start + size], plan.wire_dtype)
-            # Only the quantized value counts as sent. The error stays in x - anchor.
+            # Only the quantized value counts as sent. The error stays in x - replica.
             self.sent[start : start + size] = decode(values, plan.wire_dtype, min(size, self.sent.size - start))
             message = pb.Contribution(term=self.term, round=plan.round, bucket=bucket, values=values, checksum=checksum)
             if bucket == 0:
@@ -312,14 +312,14 @@ class Member:
             self.included[start : start + size] = owns_slot and self.slot < bits.size and bits[self.slot]
 
     def on_commit(self, m: pb.Commit) -> None:
-        s, old = self.indices, self.anchor[self.indices]
-        self.anchor[s] = old + self.average
+        s, old = self.indices, self.replica[self.indices]
+        self.replica[s] = old + self.average
         if self.caught_up:
-            self.digest = zlib.crc32(digest_bytes(self.anchor[s]), self.digest)
+            self.digest = zlib.crc32(digest_bytes(self.replica[s]), self.digest)
             if self.digest != m.digest:
-                raise SystemExit(f"round {m.round}: the anchor differs from the global model")
+                raise SystemExit(f"round {m.round}: the replica differs from the global model")
             progress = self.x[s] - old - np.where(self.included, self.sent, 0)
-            self.x[s] = self.anchor[s] + progress
+            self.x[s] = self.replica[s] + progress
         self.digest = m.digest
         self.position = pb.Position(term=self.term, round=m.round)
         if self.caught_up and not self.included.all():

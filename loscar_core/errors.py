@@ -243,7 +243,7 @@ class SupersededError(LoscarError):
 
 
 class ReplicaDivergedError(LoscarError):
-    """The worker's copy of the global model had the wrong checksum again, right after it was downloaded anew."""
+    """The worker's replica had the wrong checksum again, right after it was downloaded anew."""
 
     summary = "this machine's replica differs from the server's"
     exit_code = 16

@@ -3,7 +3,7 @@
 Two workers join a server over separate links and train. A third worker joins later, and all three finish the run.
 
 Memory is the peak of each phase in multiples of the model size, excluding file-backed pages, which the system can
-reclaim. A worker may use 1.25 models in addition to its model and gradients; one of them is the anchor. The server
+reclaim. A worker may use 1.25 models in addition to its model and gradients; one of them is the replica. The server
 may use 1.1 models in addition to its libraries, or 1.25 while a worker joins. It writes a checkpoint every ten
 seconds.
 

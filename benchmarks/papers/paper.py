@@ -163,21 +163,21 @@ def run(problem: Problem, setting: Setting, variant: str, seed: int) -> Iterator
     kind = MergeKind.DELAY_CORRECTED if variant == "blocking" else MergeKind(variant)
     period = math.lcm(*setting.step_times)
     local_models = problem.start.repeat(len(setting.step_times), 1)
-    anchor = problem.start.clone()
-    count = math.ceil(setting.density * len(anchor))
+    replica = problem.start.clone()
+    count = math.ceil(setting.density * len(replica))
     yield problem.measure(local_models.mean(0))
     for number in range(1, setting.rounds + 1):
         for worker, step_time in enumerate(setting.step_times):
             problem.train(local_models[worker], worker, setting.budget * period // step_time)
-        chosen = torch.from_numpy(select(SelectionKind.RANDOM, seed, number, len(anchor), count))
-        before = anchor[chosen]
+        chosen = torch.from_numpy(select(SelectionKind.RANDOM, seed, number, len(replica), count))
+        before = replica[chosen]
         sent = local_models[:, chosen] - before
         if variant != "blocking":
             for worker, step_time in enumerate(setting.step_times):
                 problem.train(local_models[worker], worker, setting.delay // step_time)
-        anchor[chosen] = before + sent.mean(0)
+        replica[chosen] = before + sent.mean(0)
         for local, update in zip(local_models, sent, strict=True):
-            merged = merge(kind, before.numpy(), anchor[chosen].numpy(), update.numpy())
+            merged = merge(kind, before.numpy(), replica[chosen].numpy(), update.numpy())
             local[chosen] = torch.from_numpy(merged(local[chosen].numpy()))
         yield problem.measure(local_models.mean(0))
 

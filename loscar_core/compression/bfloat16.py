@@ -13,19 +13,19 @@ from loscar_core.compression.codecs import Floats
 from loscar_core.compression.packed import loaded_kernels
 
 
-def subtract_to_bfloat16(values: Floats, anchor: Floats, out: NDArray[np.uint16]) -> None:
-    """Store the bits of `values - anchor`, rounded to the nearest bfloat16 with ties to even, in `out`.
+def subtract_to_bfloat16(values: Floats, replica: Floats, out: NDArray[np.uint16]) -> None:
+    """Store the bits of `values - replica`, rounded to the nearest bfloat16 with ties to even, in `out`.
 
     Raises:
         ValueError: If the three contiguous 1-D arrays differ in size.
     """
-    if not values.size == anchor.size == out.size:
-        raise ValueError(f"the arrays must have one size, got {values.size}, {anchor.size} and {out.size}")
+    if not values.size == replica.size == out.size:
+        raise ValueError(f"the arrays must have one size, got {values.size}, {replica.size} and {out.size}")
     if kernels := loaded_kernels():
-        kernels.subtract_to_bfloat16(values, anchor, out)
+        kernels.subtract_to_bfloat16(values, replica, out)
         return
     with np.errstate(over="ignore", invalid="ignore"):
-        differences = values - anchor
+        differences = values - replica
     bits = differences.view(np.uint32)
     out[:] = np.where(np.isnan(differences), 0x7FC0, (bits + 0x7FFF + (bits >> 16 & 1)) >> 16)
 

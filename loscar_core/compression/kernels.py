@@ -237,10 +237,10 @@ def sum_lookups(rows: Any, table: Any, out: Any) -> None:
 
 
 @_kernel(_input(types.float32, 1), _input(types.float32, 1), _output(types.uint16, 1))
-def subtract_to_bfloat16(values: Any, anchor: Any, out: Any) -> None:
-    """Store the bits of `values - anchor` in bfloat16, like the function of this name in `bfloat16.py`."""
+def subtract_to_bfloat16(values: Any, replica: Any, out: Any) -> None:
+    """Store the bits of `values - replica` in bfloat16, like the function of this name in `bfloat16.py`."""
     for i in range(len(out)):
-        difference = np.float32(values[i] - anchor[i])
+        difference = np.float32(values[i] - replica[i])
         bits = difference.view(np.uint32)
         rounded = np.uint32(bits + np.uint32(0x7FFF) + np.uint32(bits >> 16 & 1))
         out[i] = np.uint16(0x7FC0) if np.isnan(difference) else np.uint16(rounded >> 16)

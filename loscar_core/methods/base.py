@@ -28,12 +28,12 @@ class MergeInput:
     """The result of one round as one worker sees it; the argument of `Method.merge`.
 
     All arrays are float32 of shape (K,), where K is the number of coordinates that the round selected. When it
-    contributed, the worker was at y = `anchor + sent`, and `new_anchor` is the average m̄ of LOSCAR-SGD (arXiv
+    contributed, the worker was at y = `replica + sent`, and `new_replica` is the average m̄ of LOSCAR-SGD (arXiv
     2605.20866).
 
     Args:
-        anchor: The global model before the round. Read-only.
-        new_anchor: The global model after the round. A method may overwrite this array and return it in its `Merge`.
+        replica: The global model before the round. Read-only.
+        new_replica: The global model after the round. A method may overwrite this array and return it in its `Merge`.
         sent: The update that this worker contributed, after quantization. Read-only. It is zero in parts that arrived
             too late, and None if the aggregate contains nothing from this worker.
         fully_included: Whether the aggregate contains all parts of this worker's contribution.
@@ -43,13 +43,13 @@ class MergeInput:
     Example:
         >>> import numpy as np
         >>> from loscar.methods import MergeInput
-        >>> update = MergeInput(anchor=np.float32([1, 1]), new_anchor=np.float32([2, 3]), sent=np.float32([2, 0]))
-        >>> (update.new_anchor - (update.anchor + update.sent)).tolist()  # From this worker to the average.
+        >>> update = MergeInput(replica=np.float32([1, 1]), new_replica=np.float32([2, 3]), sent=np.float32([2, 0]))
+        >>> (update.new_replica - (update.replica + update.sent)).tolist()  # From this worker to the average.
         [-1.0, 2.0]
     """
 
-    anchor: Floats
-    new_anchor: Floats
+    replica: Floats
+    new_replica: Floats
     sent: Floats | None
     fully_included: bool = True
     fraction: float = 1.0
@@ -100,8 +100,8 @@ class Method:
         ...     def merge(self, update):
         ...         if update.sent is None:
         ...             return None
-        ...         return Merge(self.pull * (update.new_anchor - update.anchor - update.sent))
-        >>> update = MergeInput(anchor=np.float32([0]), new_anchor=np.float32([1]), sent=np.float32([3]))
+        ...         return Merge(self.pull * (update.new_replica - update.replica - update.sent))
+        >>> update = MergeInput(replica=np.float32([0]), new_replica=np.float32([1]), sent=np.float32([3]))
         >>> Elastic().merge(update)(np.float32([3])).tolist()
         [2.0]
     """

@@ -25,7 +25,7 @@ class LocalSgd(Method):
 
     def merge(self, merge_input: MergeInput) -> Merge:
         # No steps are in flight, so this yields the average plus the worker's quantization error.
-        return merge(MergeKind.DELAY_CORRECTED, merge_input.anchor, merge_input.new_anchor, merge_input.sent)
+        return merge(MergeKind.DELAY_CORRECTED, merge_input.replica, merge_input.new_replica, merge_input.sent)
 
 
 @dataclass(frozen=True)
@@ -52,4 +52,4 @@ class Blend(Method):
 
     def merge(self, merge_input: MergeInput) -> Merge:
         # This applies even if the average does not contain this worker's contribution.
-        return Merge(merge_input.new_anchor * np.float32(1.0 - self.keep), self.keep)
+        return Merge(merge_input.new_replica * np.float32(1.0 - self.keep), self.keep)

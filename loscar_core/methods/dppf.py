@@ -106,8 +106,8 @@ class Dppf(Method):
     def merge(self, merge_input: MergeInput) -> Merge | None:
         if merge_input.sent is None or not merge_input.fully_included:
             return None
-        to_average = merge_input.new_anchor  # Becomes m̄ − y in the next line.
-        to_average -= merge_input.anchor + merge_input.sent  # Exactly 0 if all workers have equal parameters.
+        to_average = merge_input.new_replica  # Becomes m̄ − y in the next line.
+        to_average -= merge_input.replica + merge_input.sent  # Exactly 0 if all workers have equal parameters.
         distance = float(np.linalg.norm(to_average)) / math.sqrt(merge_input.fraction)
         force = self.alpha - self.push_strength_at(merge_input.progress) / max(distance, EPSILON)
         to_average *= np.float32(force)

@@ -25,4 +25,4 @@ class LoscarSgd(Method):
         return replace(self, kind=kind)
 
     def merge(self, merge_input: MergeInput) -> Merge:
-        return merge(self.kind, merge_input.anchor, merge_input.new_anchor, merge_input.sent)
+        return merge(self.kind, merge_input.replica, merge_input.new_replica, merge_input.sent)

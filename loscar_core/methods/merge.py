@@ -26,8 +26,8 @@ from loscar_core.compression.codecs import Floats
 class Merge:
     """The change that a round makes to a worker's parameters z: `z ← keep * z + values`, on the selected coordinates.
 
-    The delay-corrected merge of LOSCAR-SGD (arXiv 2605.20866) is `Merge(new_anchor - anchor - sent)`. Overwriting the
-    parameters with the average is `Merge(new_anchor, keep=0.0)`.
+    The delay-corrected merge of LOSCAR-SGD (arXiv 2605.20866) is `Merge(new_replica - replica - sent)`. Overwriting the
+    parameters with the average is `Merge(new_replica, keep=0.0)`.
 
     Args:
         values: Values to add, float32 of shape (K,), like the arrays of the `MergeInput`.
@@ -82,17 +82,17 @@ def rejoin_projection_factor(progress_dot_gain: float, gain_dot_gain: float) -> 
     return min(1.0, max(0.0, progress_dot_gain / gain_dot_gain))
 
 
-def merge(kind: MergeKind, anchor: Floats, new_anchor: Floats, sent: Floats | None) -> Merge:
+def merge(kind: MergeKind, replica: Floats, new_replica: Floats, sent: Floats | None) -> Merge:
     """Return the delay-corrected or the overwriting merge for one round. All arrays are float32 of shape (K,).
 
     Args:
-        anchor: The global model before the round.
-        new_anchor: The global model after the round. Its memory is reused for the result.
+        replica: The global model before the round.
+        new_replica: The global model after the round. Its memory is reused for the result.
         sent: This worker's contribution, with zeros where the aggregate does not contain it; None if it contains none.
     """
     if kind is MergeKind.OVERWRITE:
-        return Merge(new_anchor, keep=0.0)
-    change = np.subtract(new_anchor, anchor, out=new_anchor)
+        return Merge(new_replica, keep=0.0)
+    change = np.subtract(new_replica, replica, out=new_replica)
     if sent is not None:
         change -= sent
     return Merge(change)

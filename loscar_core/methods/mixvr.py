@@ -104,4 +104,4 @@ class MixVr(Method):
 
     def merge(self, merge_input: MergeInput) -> Merge:
         """Overwrite the parameters with the average, even if it does not contain this worker's contribution."""
-        return Merge(merge_input.new_anchor, keep=0.0)
+        return Merge(merge_input.new_replica, keep=0.0)

@@ -1,4 +1,4 @@
-"""A replica of the run's state: the global model on the server, and the anchor on each worker.
+"""A replica of the run's state: the global model and its metadata, held by the server and by each worker.
 
 All replicas commit rounds with the same float32 operations in the same order, so they are bitwise equal. A chained
 CRC-32, the digest, verifies this at a cost proportional to the round's size. Each round extends the previous digest
@@ -69,7 +69,7 @@ def as_bytes(values: NDArray[Any]) -> memoryview:
 
 @dataclass
 class GlobalModelReplica:
-    """A copy of the global model after some round, with the metadata that is replicated along with it.
+    """The global model after some round, with the metadata that is replicated along with it.
 
     Attributes:
         vector: The parameters, float32 of shape (num_parameters,).
@@ -95,12 +95,12 @@ class GlobalModelReplica:
 
     @classmethod
     def initial(cls, vector: Floats, buffers: Floats) -> Self:
-        """Create a copy of the global model as it is before round 1. The arrays are not copied."""
+        """Create a replica as it is before round 1. The arrays are not copied."""
         return cls(vector, buffers, digest=state_checksum(vector, buffers), mutable_buffer_size=0)
 
     @classmethod
     def from_snapshot(cls, header: SnapshotHeader, vector: Floats, buffers: Floats) -> Self:
-        """Create a copy of the global model from transferred metadata, parameters and buffers, sharing the arrays."""
+        """Create a replica from transferred metadata, parameters and buffers, sharing the arrays."""
         table = InclusionTable(header.inclusion)
         replica = cls(
             vector, buffers, header.position, header.digest, header.term_history, table, members=header.members
@@ -150,7 +150,7 @@ class GlobalModelReplica:
         roster: Sequence[bytes | None],
         members: int,
     ) -> None:
-        """Write the result of a complete round into this copy of the global model.
+        """Write the result of a complete round into this replica.
 
         Args:
             plan: Plan of the round, which must directly follow `position.round`.

@@ -72,7 +72,7 @@ class SnapshotKind(IntEnum):
     """Worker to server: the model that the run starts from."""
     CATCH_UP = 1
     """Server to worker: the global model, or the coordinates of it that changed while the worker was away."""
-    ANCHOR = 2
+    REPLICA = 2
     """Worker to server: the worker's replica of the global model, from which a restarted server recovers."""
 
 
@@ -107,26 +107,26 @@ class PartialSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The worker's first message on every stream. It identifies the worker and its anchor (its global model copy).
+    """The worker's first message on every stream. It identifies the worker and its replica (its global model copy).
 
     Attributes:
         protocol_version: The worker's `PROTOCOL_VERSION`.
         run_id: 16-byte ID of the run to join, or empty to join any run.
         incarnation: 16-byte ID of this worker process.
         slot: The requested slot, or None for the lowest free one.
-        vector_checksum: CRC-32 of the anchor's parameters followed by its buffers.
+        vector_checksum: CRC-32 of the replica's parameters followed by its buffers.
         term: Highest term that the worker has seen; 0 for a new worker.
         members: Number of members of the last round that the worker committed.
-        position: Term and round of the anchor; (0, 0) for a new worker.
-        digest: Chained checksum of the anchor.
-        term_history: Which term committed which of the anchor's rounds.
+        position: Term and round of the replica; (0, 0) for a new worker.
+        digest: Chained checksum of the replica.
+        term_history: Which term committed which of the replica's rounds.
         recent_rounds: The last rounds that the worker committed, oldest first.
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
         partial_snapshot: The snapshot transfer that was interrupted when the last stream broke, if any.
         shard: The shard that the worker expects this server to be.
         secret: Proves that the worker owns its incarnation. Without one, any process can claim the incarnation and
             name.
-        previous_checksum: `vector_checksum` before the anchor's last round, or None if unknown.
+        previous_checksum: `vector_checksum` before the replica's last round, or None if unknown.
         config: The run's configuration as the worker knows it; None if it has no replica.
         elapsed_s: Run time in seconds as the worker knows it.
         inclusion: The last update that the global model includes from each process of this worker.
@@ -171,7 +171,7 @@ class Hello:
         return self.config is not None and self.config.generation < config.generation
 
     def without_state(self) -> Hello:
-        """Return this hello as if the worker had no copy of the global model, but still knew the run's term."""
+        """Return this hello as if the worker had no replica, but still knew the run's term."""
         return replace(
             self,
             position=Position(self.position.term),
@@ -375,7 +375,7 @@ class Leave:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHeader:
-    """The metadata of a worker's copy of the global model, sent before the copy itself to a recovering server.
+    """The metadata of a worker's replica, sent before the copy itself to a recovering server.
 
     Attributes:
         position: Term and number of the model's last round.
@@ -451,7 +451,7 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """Asks a worker to upload its initial model, or its copy of the global model preceded by a `SnapshotHeader`.
+    """Asks a worker to upload its initial model, or its replica preceded by a `SnapshotHeader`.
 
     Attributes:
         kind: What to upload.

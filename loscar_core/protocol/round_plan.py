@@ -243,7 +243,7 @@ def ends_with_async_round(recent_rounds: Sequence[HistoryEntry]) -> bool:
 
 
 class RoundHistory:
-    """The last `HISTORY_ROUNDS` committed rounds of a copy of the global model, oldest first."""
+    """The last `HISTORY_ROUNDS` committed rounds of a replica, oldest first."""
 
     def __init__(self) -> None:
         self.entries: deque[HistoryEntry] = deque(maxlen=HISTORY_ROUNDS)

@@ -14,7 +14,7 @@ from loscar_core.errors import MalformedMessageError
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """How far a copy of the global model is: it has committed `round` rounds, the last of them in server term `term`.
+    """How far a replica is: it has committed `round` rounds, the last of them in server term `term`.
 
     Positions are ordered by term first. A worker that has never joined is at (0, 0).
     """

@@ -83,7 +83,7 @@ class AsyncUpdateApplied:
         position: Term and round of the global model.
         plan: Plan of the worker's asynchronous round.
         weights: Weights of the update, one entry per bucket.
-        previous_digest: Hash of the worker's copy of the global model before that round.
+        previous_digest: Hash of the worker's replica before that round.
     """
 
     position: Position

@@ -480,7 +480,7 @@ class ServerStateMachine(ServerState):
     def _can_finish_without_round(self) -> bool:
         """Return whether a stopping run can finish without a round, because it never started or has no workers.
 
-        If connected workers hold a copy of the global model, the run is first recovered and then ends normally.
+        If connected workers hold a replica, the run is first recovered and then ends normally.
         """
         if self.ending.stop_reason is None or self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED):
             return False

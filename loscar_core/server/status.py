@@ -118,7 +118,7 @@ class MemberStatus:
         0, "Number of contributions that missed their round; their progress is sent in a later round."
     )
     done: bool = status_field(False, "Whether the worker has stopped training and is waiting for the run to finish.")
-    merged_round: int = status_field(0, "Last round that the worker has applied to its copy of the global model.")
+    merged_round: int = status_field(0, "Last round that the worker has applied to its replica.")
     upload_state: str = status_field(
         "none", "State of the contribution to the open round: none (not in the round), pending, arriving or complete."
     )

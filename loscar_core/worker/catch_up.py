@@ -86,11 +86,11 @@ class IncomingSnapshot:
         patch_values: The values for `patch_indices`. They enter `values` together, so that the transfer can resume
             from the same state if the stream breaks again.
         num_patched: Number of values for `patch_indices` that have arrived.
-        previous_vectors: If the snapshot replaces an entire anchor or a range of it, the anchor's values and an array
-            for a copy of them, for the merge. The copy of an entire anchor grows with each chunk, because copying a
+        previous_vectors: If the snapshot replaces an entire replica or a range of it, the replica's values and an array
+            for a copy of them, for the merge. The copy of an entire replica grows with each chunk, because copying a
             large model at once could outlast the worker's lease.
         replay: Set if the server sends missed aggregates in place of values. `values` then begins as a copy of the
-            anchor, so that the anchor stays intact if the stream breaks.
+            replica, so that the replica stays intact if the stream breaks.
     """
 
     catch_up: CatchUp
@@ -227,7 +227,7 @@ class SnapshotReceiver:
         return PartialSnapshot(position, digest, snapshot.filled, sparse=snapshot.indices is not None)
 
     def begin(
-        self, catch_up: CatchUp, config: RunConfig, anchor: GlobalModelReplica, *, is_first: bool
+        self, catch_up: CatchUp, config: RunConfig, replica: GlobalModelReplica, *, is_first: bool
     ) -> IncomingSnapshot:
         """Start or resume the model download that `catch_up` announces, and return the incoming snapshot.
 
@@ -242,15 +242,15 @@ class SnapshotReceiver:
         else:
             self._interrupted = None  # Free its memory before allocating the new snapshot.
         if catch_up.replay:
-            self.incoming = self._begin_replay(catch_up, config.seed, anchor)
+            self.incoming = self._begin_replay(catch_up, config.seed, replica)
             return self.incoming
         missed = None
         if catch_up.resume_offset or not catch_up.full:
-            missed = missed_coordinates(config.seed, anchor.vector.size, catch_up.plans, self._sizes)
+            missed = missed_coordinates(config.seed, replica.vector.size, catch_up.plans, self._sizes)
         if catch_up.resume_offset and catch_up.full:
             self.incoming = self._resume(catch_up, missed)
             return self.incoming
-        snapshot = self._allocate(catch_up, missed, anchor, is_first=is_first)
+        snapshot = self._allocate(catch_up, missed, replica, is_first=is_first)
         if (interrupted := self._interrupted) is not None:
             if catch_up.plans != interrupted.catch_up.plans or catch_up.resume_offset > snapshot.values.size:
                 raise MalformedMessageError("cannot resume a partial catch-up with other rounds")
@@ -266,9 +266,9 @@ class SnapshotReceiver:
         if partial is None or (partial.sparse, partial.replay) != kind or offset > partial.filled:
             raise MalformedMessageError(f"cannot resume a snapshot at offset {offset}: no transfer stopped there")
 
-    def _begin_replay(self, catch_up: CatchUp, seed: int, anchor: GlobalModelReplica) -> IncomingSnapshot:
-        """Copy the range of the anchor that the missed rounds change to a file, to add their aggregates there."""
-        plans, num_parameters, buffer_size = catch_up.plans, anchor.vector.size, anchor.buffers.size
+    def _begin_replay(self, catch_up: CatchUp, seed: int, replica: GlobalModelReplica) -> IncomingSnapshot:
+        """Copy the range of the replica that the missed rounds change to a file, to add their aggregates there."""
+        plans, num_parameters, buffer_size = catch_up.plans, replica.vector.size, replica.buffers.size
         missed_rounds = list(range(catch_up.position.round - len(plans) + 1, catch_up.position.round + 1))
         if catch_up.full or not plans or [plan.round for plan in plans] != missed_rounds:
             raise MalformedMessageError(f"a replay must list consecutive rounds up to {catch_up.position}")
@@ -277,8 +277,8 @@ class SnapshotReceiver:
         span = _covering_range(plans, seed, num_parameters)
         size = span.stop - span.start
         values = self._array_pool.allocate_on_disk(size + buffer_size)
-        values[:size] = anchor.vector[span]
-        values[size:] = anchor.buffers
+        values[:size] = replica.vector[span]
+        values[size:] = replica.buffers
         if (interrupted := self._interrupted) is not None:
             assert isinstance(interrupted.indices, slice)
             assert interrupted.replay is not None
@@ -299,7 +299,7 @@ class SnapshotReceiver:
             values,
             size,
             filled=values.size,
-            previous_vectors=(anchor.vector[span], self._array_pool.allocate_on_disk(size)),
+            previous_vectors=(replica.vector[span], self._array_pool.allocate_on_disk(size)),
             replay=RoundReplay(plans, make_round, catch_up.resume_offset),
         )
 
@@ -318,27 +318,27 @@ class SnapshotReceiver:
         )
 
     def _allocate(
-        self, catch_up: CatchUp, missed: Indices | None, anchor: GlobalModelReplica, *, is_first: bool
+        self, catch_up: CatchUp, missed: Indices | None, replica: GlobalModelReplica, *, is_first: bool
     ) -> IncomingSnapshot:
         """Allocate memory to download the global model's coordinates `missed`, or all of them if that is None."""
         if missed is None and not catch_up.full:
             raise MalformedMessageError("a partial catch-up covers too many coordinates")
-        size = anchor.vector.size if missed is None else missed.size
-        buffer_size = anchor.buffers.size if missed is None else catch_up.buffers
-        if buffer_size > anchor.buffers.size:
+        size = replica.vector.size if missed is None else missed.size
+        buffer_size = replica.buffers.size if missed is None else catch_up.buffers
+        if buffer_size > replica.buffers.size:
             raise MalformedMessageError(
-                f"the catch-up announces {buffer_size} buffer values, but the model has {anchor.buffers.size}"
+                f"the catch-up announces {buffer_size} buffer values, but the model has {replica.buffers.size}"
             )
         if missed is not None and not catch_up.plans:  # The worker has missed no round.
             size = buffer_size = 0
-        replaces_anchor = missed is None and not is_first
-        on_disk = replaces_anchor and MemoryPolicy.for_model(anchor.vector.size, self._sizes).spills_to_disk
+        replaces_replica = missed is None and not is_first
+        on_disk = replaces_replica and MemoryPolicy.for_model(replica.vector.size, self._sizes).spills_to_disk
 
         def allocate(count: int) -> Floats:
             return self._array_pool.allocate_on_disk(count) if on_disk else np.empty(count, np.float32)
 
         values = allocate(size + buffer_size)
-        previous_vectors = (anchor.vector, allocate(size)) if replaces_anchor else None
+        previous_vectors = (replica.vector, allocate(size)) if replaces_replica else None
         return IncomingSnapshot(catch_up, missed, values, size, previous_vectors=previous_vectors)
 
 

@@ -23,7 +23,7 @@ class SavedWorker:
     """The protocol state of one worker in a checkpoint.
 
     Attributes:
-        state: State of the run, with the worker's copy of the global model.
+        state: State of the run, with the worker's replica.
         name: Name of the worker.
         secret: The 16 bytes that prove ownership of the name.
         slot: The worker's index in the run.
@@ -54,7 +54,7 @@ def export_worker(engine: WorkerStateMachine) -> SavedWorker:
     elapsed_s = max(0.0, engine.progress.elapsed_s)
     return SavedWorker(
         state=SavedState(
-            engine.run.run_id, engine.progress.term, engine.run.config, engine.layout, engine.anchor, None, elapsed_s
+            engine.run.run_id, engine.progress.term, engine.run.config, engine.layout, engine.replica, None, elapsed_s
         ),
         name=engine.membership.name,
         secret=engine.membership.secret,

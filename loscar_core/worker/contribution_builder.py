@@ -1,4 +1,4 @@
-"""Turns a snapshot of the local model into a contribution: the local model minus the anchor, encoded as messages."""
+"""Turns a snapshot of the local model into a contribution: the local model minus the replica, encoded as messages."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import indexer_size
 from loscar_core.units import ceil_div
-from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import BFloat16Bits
 from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
+from loscar_core.worker.replica import WorkerReplica
 from loscar_core.worker.unsent_steps import UnsentSteps
 
 
@@ -38,7 +38,7 @@ class ContributionBuilder:
     def build(
         self,
         open_round: WorkerRound,
-        anchor: Anchor,
+        replica: WorkerReplica,
         values: Floats | BFloat16Bits | None,
         buffers: Floats,
         *,
@@ -47,7 +47,7 @@ class ContributionBuilder:
         overlap_steps: int,
         total_steps: int,
     ) -> ContributionRecord:
-        """Encode the local model minus the anchor. `WorkerStateMachine.make_contribution` describes the arguments.
+        """Encode the local model minus the replica. `WorkerStateMachine.make_contribution` describes the arguments.
 
         Raises:
             NonFiniteError: If the local model contains NaN or infinity.
@@ -55,8 +55,8 @@ class ContributionBuilder:
         plan = open_round.plan
         try:
             record = open_round.contribute(
-                self._progress(open_round, anchor, values),
-                _buffer_changes(plan, buffers, anchor.buffers),
+                self._progress(open_round, replica, values),
+                _buffer_changes(plan, buffers, replica.buffers),
                 term=term,
                 local_steps=local_steps,
                 overlap_steps=overlap_steps,
@@ -76,24 +76,24 @@ class ContributionBuilder:
             self.unsent_steps.on_included(open_round.plan.count, record.messages[0].total_steps)
 
     def _progress(
-        self, open_round: WorkerRound, anchor: Anchor, values: Floats | BFloat16Bits | None
+        self, open_round: WorkerRound, replica: WorkerReplica, values: Floats | BFloat16Bits | None
     ) -> Floats | BFloat16Bits:
         """Return the local model minus the global model at the round's coordinates, reusing the memory of `values`."""
         indexer = open_round.candidate_indexer
         if values is None:  # Zeros in bfloat16, as a view that takes no memory.
             return np.broadcast_to(np.uint16(0), indexer_size(indexer))
         if values.dtype == np.uint16:
-            return values  # The anchor was already subtracted while the snapshot was copied.
-        anchor_values = anchor.gather(open_round.plan, indexer, 0, values.size)
-        return self.rounder.subtract_rounded(indexer, anchor_values, values.view(np.float32))
+            return values  # The replica was already subtracted while the snapshot was copied.
+        replica_values = replica.gather(open_round.plan, indexer, 0, values.size)
+        return self.rounder.subtract_rounded(indexer, replica_values, values.view(np.float32))
 
 
-def _buffer_changes(plan: RoundPlan, buffers: Floats, anchor_buffers: Floats) -> Floats | None:
+def _buffer_changes(plan: RoundPlan, buffers: Floats, replica_buffers: Floats) -> Floats | None:
     """Return the model's buffers with NaN for unchanged values, or None if no buffers are sent in this round.
 
     Large buffers skip regular rounds, so that on average they take no more bandwidth than the parameters.
     """
-    changes = diff_buffers(buffers, anchor_buffers)
+    changes = diff_buffers(buffers, replica_buffers)
     if changes is None or not plan.kind.is_regular:
         return changes
     period = ceil_div(int(np.count_nonzero(~np.isnan(changes))), plan.count)

@@ -1,6 +1,6 @@
 """Tracks which of a worker's contributions the global model includes, so that each one counts exactly once.
 
-A worker's progress is its local model minus its copy of the global model. The invariant, for each coordinate, is
+A worker's progress is its local model minus its replica. The invariant, for each coordinate, is
 
     progress = (sum of the worker's local steps) - (its contributions that the global model includes)
 

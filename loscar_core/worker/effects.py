@@ -1,6 +1,6 @@
 """The effects that `WorkerStateMachine` returns: messages to send, updates for the local model, and notifications.
 
-K is the number of coordinates in an update. The anchor is the worker's replica of the global model.
+K is the number of coordinates in an update.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ class AggregateUpdate:
     Attributes:
         plan: Plan of the round.
         indices: Coordinates of the round, as K ascending int64 indices or a slice; None for all coordinates.
-        anchor: Global model at `indices` before the round, K float32, read-only. They are not rounded to the model's
+        replica: Global model at `indices` before the round, K float32, read-only. They are not rounded to the model's
             precision, so that the merge can round them block by block without a second copy.
-        new_anchor: Global model at `indices` after the round, K float32, rounded to the model's precision. If
+        new_replica: Global model at `indices` after the round, K float32, rounded to the model's precision. If
             `encoded_delta` is set, this is a read-only view of the global model, which is valid until the next message.
         sent: This worker's contribution as far as the aggregate includes it, K float32, read-only; None if the
             aggregate includes none of it.
@@ -88,14 +88,14 @@ class AggregateUpdate:
         covered_indexer: In a top-k round with `fully_included`, the coordinates whose local changes were sent.
         encoded_sent: The values of `sent` in their wire dtype, if the worker keeps no decoded copy. `sent` is then
             empty.
-        encoded_delta: The aggregate in its wire dtype, if `new_anchor` is exactly `anchor` plus these values and a
+        encoded_delta: The aggregate in its wire dtype, if `new_replica` is exactly `replica` plus these values and a
             merge may use them in place of both; otherwise None.
     """
 
     plan: RoundPlan
     indices: Indexer | None
-    anchor: Floats
-    new_anchor: Floats
+    replica: Floats
+    new_replica: Floats
     sent: Floats | None
     buffers: Floats | None
     contributed: bool
@@ -114,15 +114,15 @@ class CatchUpUpdate:
 
     Attributes:
         indices: Coordinates that changed, as K ascending int64 indices or a slice; None for all coordinates.
-        anchor: Global model at `indices` before the catch-up, K float32.
-        new_anchor: Global model at `indices` after the catch-up, K float32.
+        replica: Global model at `indices` before the catch-up, K float32.
+        new_replica: Global model at `indices` after the catch-up, K float32.
         buffers: New values of the model's buffers, float32, or None.
         long_absence: Whether the worker missed more rounds than it takes to send every coordinate once.
     """
 
     indices: Indexer | None
-    anchor: Floats
-    new_anchor: Floats
+    replica: Floats
+    new_replica: Floats
     buffers: Floats | None
     long_absence: bool
 
@@ -153,12 +153,12 @@ class ResetUpdate:
 
     Attributes:
         indices: Coordinates to overwrite, as K ascending int64 indices or a slice; None for all coordinates.
-        anchor: Global model at `indices`, K float32.
+        replica: Global model at `indices`, K float32.
         buffers: After a rollback of the run, the values that replace the model's buffers, float32; otherwise None.
     """
 
     indices: Indexer | None
-    anchor: Floats
+    replica: Floats
     buffers: Floats | None = None
 
 

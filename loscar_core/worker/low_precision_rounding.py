@@ -1,4 +1,4 @@
-"""Rounds the anchor's float32 values to the precision of the model's bfloat16 and float16 tensors."""
+"""Rounds the replica's float32 values to the precision of the model's bfloat16 and float16 tensors."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ class LowPrecisionRounder:
                 decode_into(encode(block, dtype), dtype, block)
         return values
 
-    def subtract_rounded(self, indexer: Indexer, anchor: Floats, values: Floats) -> Floats:
-        """Subtract `anchor` (the global model), rounded to the model's precision, from `values` in place.
+    def subtract_rounded(self, indexer: Indexer, replica: Floats, values: Floats) -> Floats:
+        """Subtract `replica` (the global model), rounded to the model's precision, from `values` in place.
 
         Both are float32 values at the coordinates `indexer`. Returns `values`.
         """
         if not self._ranges:
-            return np.subtract(values, anchor, out=values)
+            return np.subtract(values, replica, out=values)
         for offset in range(0, values.size, ROUNDING_BLOCK_SIZE):
             block = slice(offset, min(offset + ROUNDING_BLOCK_SIZE, values.size))
-            values[block] -= self.rounded(slice_indexer(indexer, block), anchor[block])
+            values[block] -= self.rounded(slice_indexer(indexer, block), replica[block])
         return values

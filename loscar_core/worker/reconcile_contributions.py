@@ -17,9 +17,9 @@ import numpy as np
 from loscar_core.protocol.global_model_replica import Floats, read_only_view, selection_offsets_within
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.effects import ContributionsResolved, CorrectionUpdate, ModelUpdate, ResetUpdate
+from loscar_core.worker.replica import WorkerReplica
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,18 +35,18 @@ class PreviousProcessState:
     last_included: tuple[InclusionEntry, int]
 
 
-def last_included_contribution(anchor: Anchor, incarnation: bytes) -> tuple[InclusionEntry, int]:
-    """Return a worker's last update that the global model `anchor` includes, and the term that committed it.
+def last_included_contribution(replica: WorkerReplica, incarnation: bytes) -> tuple[InclusionEntry, int]:
+    """Return a worker's last update that the global model `replica` includes, and the term that committed it.
 
     `incarnation` is the ID of any process of that worker.
     """
-    entry = anchor.inclusion.latest_for_worker(incarnation)
-    return entry, anchor.term_history.term_of(entry.round)
+    entry = replica.inclusion.latest_for_worker(incarnation)
+    return entry, replica.term_history.term_of(entry.round)
 
 
 def reconcile(
     contribution_log: ContributionLog,
-    anchor: Anchor,
+    replica: WorkerReplica,
     incarnation: bytes,
     *,
     seed: int,
@@ -55,7 +55,7 @@ def reconcile(
 ) -> list[ModelUpdate]:
     """Return corrections for the local model after a download of the global model, so that each update counts once.
 
-    `anchor` already holds the download, and `contribution_log` is changed in place.
+    `replica` already holds the download, and `contribution_log` is changed in place.
 
     Args:
         residual_lost_round: Round after which a recovery last lost the server's error-feedback residual.
@@ -65,16 +65,16 @@ def reconcile(
         Updates to apply in addition to the change of the global model itself.
     """
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
-    entry = anchor.inclusion.latest_for_worker(incarnation)
-    known_entry = entry if entry.round > 0 or anchor.inclusion.knows_if_included(incarnation, 1) else None
+    entry = replica.inclusion.latest_for_worker(incarnation)
+    known_entry = entry if entry.round > 0 or replica.inclusion.knows_if_included(incarnation, 1) else None
     is_ambiguous = known_entry is None and any(
-        _is_inclusion_unknown(record, anchor, incarnation) for record in contribution_log.all_records()
+        _is_inclusion_unknown(record, replica, incarnation) for record in contribution_log.all_records()
     )
-    corrections = contribution_log.reconcile(known_entry, anchor.position.round, anchor.term_history)
+    corrections = contribution_log.reconcile(known_entry, replica.position.round, replica.term_history)
     resolved_round = max((record.plan.round for record in in_flight if record.decided), default=None)
     updates: list[ModelUpdate] = [] if resolved_round is None else [ContributionsResolved(resolved_round)]
     if is_ambiguous:
-        return updates + discard_local_progress(contribution_log, anchor)
+        return updates + discard_local_progress(contribution_log, replica)
     for record, subtract, add_back in corrections:
         if (sent := record.values_of_buckets(subtract)) is not None:
             updates.append(CorrectionUpdate(record.indexer, -sent))
@@ -82,18 +82,18 @@ def reconcile(
             updates.append(CorrectionUpdate(record.indexer, read_only_view(sent)))
     regained = [
         CorrectionUpdate(None, values)
-        for values in contribution_log.pop_sums_of_discarded_terms(known_entry, anchor.term_history)
+        for values in contribution_log.pop_sums_of_discarded_terms(known_entry, replica.term_history)
     ]
-    if predecessor is not None and _predecessor_contributed(contribution_log, anchor, incarnation, predecessor):
-        return [*updates, *regained, *discard_local_progress(contribution_log, anchor)]
-    restored = _restore_lost_residual(contribution_log, anchor, seed, residual_lost_round)
+    if predecessor is not None and _predecessor_contributed(contribution_log, replica, incarnation, predecessor):
+        return [*updates, *regained, *discard_local_progress(contribution_log, replica)]
+    restored = _restore_lost_residual(contribution_log, replica, seed, residual_lost_round)
     if regained or restored or any(correction.record.plan.kind is not RoundKind.FINAL for correction in corrections):
         contribution_log.mark_final_contributions_outdated()
     return [*updates, *regained, *restored]
 
 
-def _is_inclusion_unknown(record: ContributionRecord, anchor: Anchor, incarnation: bytes) -> bool:
-    """Return whether it is impossible to decide if the global model `anchor` includes a sent update.
+def _is_inclusion_unknown(record: ContributionRecord, replica: WorkerReplica, incarnation: bytes) -> bool:
+    """Return whether it is impossible to decide if the global model `replica` includes a sent update.
 
     This happens if the server never reported the round's result, and the bounded table of each worker's last
     included update may have evicted this process (`incarnation`) since.
@@ -101,30 +101,30 @@ def _is_inclusion_unknown(record: ContributionRecord, anchor: Anchor, incarnatio
     round_ = record.sort_key[0]
     if round_ == 0:
         return not record.decided
-    term = anchor.term_history.term_of(round_)
-    if round_ > anchor.position.round or term in record.outcomes or term not in record.terms:
+    term = replica.term_history.term_of(round_)
+    if round_ > replica.position.round or term in record.outcomes or term not in record.terms:
         return False
-    return not anchor.inclusion.knows_if_included(incarnation, round_)
+    return not replica.inclusion.knows_if_included(incarnation, round_)
 
 
 def _predecessor_contributed(
-    contribution_log: ContributionLog, anchor: Anchor, incarnation: bytes, predecessor: PreviousProcessState
+    contribution_log: ContributionLog, replica: WorkerReplica, incarnation: bytes, predecessor: PreviousProcessState
 ) -> bool:
     """Return whether the global model may include updates that this worker's old process sent after the checkpoint.
 
     The restored log lacks such updates, so it is unknown how much of the restored local training they contained.
     """
-    last, term = last_included_contribution(anchor, incarnation)
+    last, term = last_included_contribution(replica, incarnation)
     if (last, term) == predecessor.last_included:
         return False
-    if not anchor.inclusion.knows_if_included(incarnation, predecessor.last_common_round + 1):
+    if not replica.inclusion.knows_if_included(incarnation, predecessor.last_common_round + 1):
         return True
     matching = next((record for record in contribution_log.all_records() if record.sort_key == last.sort_key), None)
     return last.round > predecessor.last_common_round and (matching is None or term not in matching.terms)
 
 
 def _restore_lost_residual(
-    contribution_log: ContributionLog, anchor: Anchor, seed: int, residual_lost_round: int
+    contribution_log: ContributionLog, replica: WorkerReplica, seed: int, residual_lost_round: int
 ) -> list[ModelUpdate]:
     """Return corrections that give a straggler back the updates that a crashed server had not applied completely.
 
@@ -136,7 +136,7 @@ def _restore_lost_residual(
         for record in contribution_log.all_records()
         if record.subtracted_mask and record.plan.kind.is_async and record.async_applied <= residual_lost_round
     ]
-    lost = [(record, _uncovered_values(record, anchor, seed, residual_lost_round)) for record in affected]
+    lost = [(record, _uncovered_values(record, replica, seed, residual_lost_round)) for record in affected]
     for record in affected:
         if record.async_applied == residual_lost_round:  # No round has covered any of it.
             contribution_log.record_outcome(record, 0)
@@ -144,19 +144,21 @@ def _restore_lost_residual(
     return [CorrectionUpdate(record.indexer, sent) for record, sent in lost if sent is not None and sent.any()]
 
 
-def _uncovered_values(record: ContributionRecord, anchor: Anchor, seed: int, residual_lost_round: int) -> Floats | None:
+def _uncovered_values(
+    record: ContributionRecord, replica: WorkerReplica, seed: int, residual_lost_round: int
+) -> Floats | None:
     """Return the values of an asynchronous update at coordinates that no round covered before the residual was lost.
 
     Returns:
         K float32 values, with 0 at the covered coordinates. None if the rounds are no longer in the history; so many
         rounds have then passed that the update counts as fully covered.
     """
-    plans = anchor.history.plans_since(record.async_applied, residual_lost_round)
+    plans = replica.history.plans_since(record.async_applied, residual_lost_round)
     if plans is None:
         return None
     values: Floats = record.sent.copy()
     for plan in plans:
-        covered = plan.indexer(seed, anchor.vector.size)
+        covered = plan.indexer(seed, replica.vector.size)
         if isinstance(covered, slice):
             values[selection_offsets_within(record.indexer, covered.start, covered.stop)] = 0
         else:
@@ -165,9 +167,9 @@ def _uncovered_values(record: ContributionRecord, anchor: Anchor, seed: int, res
 
 
 def discard_local_progress(
-    contribution_log: ContributionLog, anchor: Anchor, buffers: Floats | None = None
+    contribution_log: ContributionLog, replica: WorkerReplica, buffers: Floats | None = None
 ) -> list[ModelUpdate]:
-    """Forget all sent updates, and return instructions that reset the local model to the global model `anchor`.
+    """Forget all sent updates, and return instructions that reset the local model to the global model `replica`.
 
     The model's buffers are reset to `buffers`, if given.
     """
@@ -175,5 +177,5 @@ def discard_local_progress(
     for record in in_flight:
         contribution_log.record_outcome(record, 0)
     contribution_log.clear()
-    reset = ResetUpdate(None, anchor.vector.copy(), buffers)
+    reset = ResetUpdate(None, replica.vector.copy(), buffers)
     return [reset, ContributionsResolved(max(record.plan.round for record in in_flight))] if in_flight else [reset]

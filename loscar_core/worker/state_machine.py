@@ -8,7 +8,7 @@ The engine coordinates these components, none of which calls it back:
     Membership            the worker's identity, slot and readiness
     JoinedRun             the run's ID and configuration
     RunProgress           the run's term, run time and step count
-    Anchor                the worker's replica of the global model
+    WorkerReplica         the worker's replica of the global model
     WorkerRound           the open round and its aggregate
     ContributionBuilder   encodes snapshots of the local model
     ContributionLog       tracks which contributions the global model includes
@@ -63,7 +63,6 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
-from loscar_core.worker.anchor import Anchor, AnchorReader, AnchorStatus, UnreadParameters
 from loscar_core.worker.catch_up import IncomingSnapshot, SnapshotReceiver, snapshot_chunks
 from loscar_core.worker.contribution_builder import ContributionBuilder
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
@@ -91,6 +90,7 @@ from loscar_core.worker.reconcile_contributions import (
     last_included_contribution,
     reconcile,
 )
+from loscar_core.worker.replica import ReplicaReader, ReplicaStatus, UnreadParameters, WorkerReplica
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.run_state import JoinedRun, RunProgress
 from loscar_core.worker.transfer_monitor import TransferMonitor
@@ -103,7 +103,7 @@ class WorkerStateMachine:
 
     Args:
         incarnation: ID of this process, 16 bytes: random, or from `make_incarnation_id`.
-        vector: The model's parameters, flat float32. The array becomes `anchor` and is changed in place. Pass
+        vector: The model's parameters, flat float32. The array becomes `replica` and is changed in place. Pass
             `UnreadParameters` to copy them only if they are needed.
         buffers: The model's buffers, flat float32.
         run_id: ID of the run to join, 16 bytes; empty to join any run.
@@ -140,9 +140,9 @@ class WorkerStateMachine:
         self.sizes = sizes
         self.array_pool = array_pool or ArrayPool()
         if isinstance(vector, UnreadParameters):
-            self.anchor = Anchor.from_unread(vector, layout.num_parameters, buffers)
+            self.replica = WorkerReplica.from_unread(vector, layout.num_parameters, buffers)
         else:
-            self.anchor = Anchor.initial(vector, buffers)
+            self.replica = WorkerReplica.initial(vector, buffers)
         self.contribution_log = ContributionLog()
         self.snapshot_receiver = SnapshotReceiver(sizes, self.array_pool)
         self.transfers = TransferMonitor()
@@ -163,7 +163,7 @@ class WorkerStateMachine:
     @property
     def last_round(self) -> int:
         """Last known round of the run. A straggler numbers its own asynchronous rounds separately from it."""
-        return self.progress.global_round or self.anchor.position.round
+        return self.progress.global_round or self.replica.position.round
 
     @property
     def download_progress(self) -> float:
@@ -179,12 +179,12 @@ class WorkerStateMachine:
     @property
     def _may_switch_run(self) -> bool:
         """Whether the worker may join another run, such as that of a restarted server, because it loses nothing."""
-        return self.run.accepts_any_run and self.anchor.position.round == 0
+        return self.run.accepts_any_run and self.replica.position.round == 0
 
     @property
     def _awaits_resync(self) -> bool:
-        """Whether this worker's copy of the global model has diverged, and the server has not begun to resend it."""
-        return self.anchor.status is AnchorStatus.RESYNCING and self.snapshot_receiver.incoming is None
+        """Whether this worker's replica has diverged, and the server has not begun to resend it."""
+        return self.replica.status is ReplicaStatus.RESYNCING and self.snapshot_receiver.incoming is None
 
     # --- Setup and teardown ---------------------------------------------------------------------------------
 
@@ -206,7 +206,7 @@ class WorkerStateMachine:
         bytes_down: int,
     ) -> None:
         """Load the fields of a `SavedWorker` before the first hello. Use `import_worker`, which validates them."""
-        self.anchor = Anchor.from_replica(state.replica)
+        self.replica = WorkerReplica.from_replica(state.replica)
         self.contribution_log = contribution_log
         self.bytes_down = bytes_down
         self.membership.resume(name, secret, slot)
@@ -216,7 +216,7 @@ class WorkerStateMachine:
 
     def send_ready_message(self) -> list[WorkerMessage]:
         """Undo `Membership.delay_ready_message`, and return the Ready message if the worker has caught up."""
-        return self.membership.release_ready_message(self.anchor.position)
+        return self.membership.release_ready_message(self.replica.position)
 
     # --- Connection -----------------------------------------------------------------------------------------
 
@@ -227,8 +227,8 @@ class WorkerStateMachine:
         """
         self.on_disconnect()
         self.transfers.on_new_stream()
-        anchor = self.anchor
-        checksum, previous_checksum = anchor.checksums()
+        replica = self.replica
+        checksum, previous_checksum = replica.checksums()
         return Hello(
             protocol_version=PROTOCOL_VERSION,
             run_id=self.run.run_id,
@@ -238,11 +238,11 @@ class WorkerStateMachine:
             layout=self.layout,
             vector_checksum=checksum,
             term=max(self.progress.term, self.progress.highest_seen_term),
-            members=anchor.members,
-            position=anchor.position if self.run.initialized else Position(),
-            digest=anchor.reported_digest,
-            term_history=anchor.term_history,
-            recent_rounds=anchor.history.last(NUM_RECENT_ROUNDS),
+            members=replica.members,
+            position=replica.position if self.run.initialized else Position(),
+            digest=replica.reported_digest,
+            term_history=replica.term_history,
+            recent_rounds=replica.history.last(NUM_RECENT_ROUNDS),
             any_run=self._may_switch_run,
             partial_snapshot=self.snapshot_receiver.partial_snapshot(),
             shard=self.shard,
@@ -250,7 +250,7 @@ class WorkerStateMachine:
             previous_checksum=previous_checksum,
             config=self.run.config if self.run.initialized else None,
             elapsed_s=max(0.0, self.progress.elapsed_s),
-            inclusion=anchor.inclusion.entries_for_worker(self.membership.incarnation),
+            inclusion=replica.inclusion.entries_for_worker(self.membership.incarnation),
             was_cut=was_cut,
         )
 
@@ -264,7 +264,7 @@ class WorkerStateMachine:
         self.array_pool.clear()
 
     def make_heartbeat(self, timestamp_ns: int, report: WorkerReport) -> Heartbeat:
-        return Heartbeat(timestamp_ns, self.anchor.position.round, report)
+        return Heartbeat(timestamp_ns, self.replica.position.round, report)
 
     def request_stop(self, reason: str, *, relayed: bool = False) -> list[WorkerMessage]:
         """Request the end of the run, and return the messages to send now.
@@ -286,11 +286,11 @@ class WorkerStateMachine:
             RoundMismatchError: If the server is stale, because this worker has seen a later term.
             RunMismatchError: If the server serves another shard.
             RunFinishedError: If the worker already has the final model of the server's run.
-            ReplicaDivergedError: If the worker's copy of the global model diverges twice in a row.
+            ReplicaDivergedError: If the worker's replica diverges twice in a row.
         """
         match message:
             case AggregateChunk() | Commit() | OpenRound() if self._awaits_resync:
-                return []  # The message refers to the diverged anchor.
+                return []  # The message refers to the diverged replica.
             case AggregateChunk():
                 return self._on_aggregate_chunk(message)
             case Commit():
@@ -339,10 +339,10 @@ class WorkerStateMachine:
         self.progress.on_welcome(welcome, use_run_time=self.run.trusts_config_of(welcome))
         self.run.on_welcome(welcome)
         roster = Roster(holder or None for holder in welcome.roster) if welcome.roster else EMPTY_ROSTER
-        self.anchor.set_roster(roster, self.membership.incarnation)
+        self.replica.set_roster(roster, self.membership.incarnation)
 
     def _on_roster_change(self, change: RosterChange) -> None:
-        self.anchor.set_roster(self.anchor.roster.with_change(change), self.membership.incarnation)
+        self.replica.set_roster(self.replica.roster.with_change(change), self.membership.incarnation)
         if not self.membership.predecessor_may_be_active or self.snapshot_receiver.incoming is not None:
             return
         # Once this incarnation holds a slot, the next round belongs to it.
@@ -350,7 +350,7 @@ class WorkerStateMachine:
             self.membership.predecessor_may_be_active = False
 
     def _send_ready(self) -> list[WorkerEffect]:
-        return [SendMessage(message) for message in self.membership.ready_messages(self.anchor.position)]
+        return [SendMessage(message) for message in self.membership.ready_messages(self.replica.position)]
 
     # --- Rounds ---------------------------------------------------------------------------------------------
 
@@ -359,7 +359,7 @@ class WorkerStateMachine:
     ) -> list[WorkerEffect]:
         config = self.run.require_config()
         snapshot = self.snapshot_receiver.incoming
-        position = self.anchor.position if snapshot is None else snapshot.catch_up.position
+        position = self.replica.position if snapshot is None else snapshot.catch_up.position
         if plan.round != position.round + 1:
             raise MalformedMessageError(f"the server opened round {plan.round}, but the worker is at {position}")
         welcome = self.run.welcome
@@ -374,10 +374,10 @@ class WorkerStateMachine:
         if plan.kind.ends_training:
             self.array_pool.clear_bfloat16()  # Final rounds copy the model in float32.
         if plan.kind is not RoundKind.END:
-            size = self.anchor.vector.size
+            size = self.replica.vector.size
             if plan.count > size:
                 raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
-            buffer_size = self.anchor.buffers.size
+            buffer_size = self.replica.buffers.size
             self.open_round = make_worker_round(plan, config.seed, size, buffer_size, self.sizes, self.array_pool)
             if len(resend_from) not in (0, len(self.open_round.buckets)):
                 raise MalformedMessageError(f"round {plan.round} does not have {len(resend_from)} buckets to resend")
@@ -423,10 +423,10 @@ class WorkerStateMachine:
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
         if self.run.require_config().final_round is FinalRound.DENSE:
-            return [RunEnded(self.anchor.vector, self.anchor.buffers)]
+            return [RunEnded(self.replica.vector, self.replica.buffers)]
         return [RunEnded(None, None)]
 
-    def anchor_reader(self, plan: RoundPlan) -> AnchorReader | None:
+    def replica_reader(self, plan: RoundPlan) -> ReplicaReader | None:
         """Return a reader of the global model at the round's coordinates, to store a snapshot as a bfloat16 difference.
 
         Returns:
@@ -437,10 +437,10 @@ class WorkerStateMachine:
         config = self.run.config
         if config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
             return None
-        indexer = plan.indexer(config.seed, self.anchor.vector.size)
+        indexer = plan.indexer(config.seed, self.replica.vector.size)
         if not isinstance(indexer, slice):
             return None
-        return AnchorReader(self.anchor.vector, indexer, self.builder.rounder)
+        return ReplicaReader(self.replica.vector, indexer, self.builder.rounder)
 
     def make_contribution(
         self,
@@ -457,7 +457,7 @@ class WorkerStateMachine:
             opened: The request for the snapshot, as returned by `on_message`.
             values: The local model at the round's coordinates, float32, read after all earlier updates of these
                 coordinates were merged. The engine keeps and overwrites the array. Alternatively, the local model minus
-                the global model as bfloat16 (see `anchor_reader`), or None if there is no progress to send.
+                the global model as bfloat16 (see `replica_reader`), or None if there is no progress to send.
             buffers: The model's buffers, flat float32.
             local_steps: Steps from the previous merge to this snapshot (N).
             overlap_steps: Steps from the previous snapshot to the previous merge (Q).
@@ -477,7 +477,7 @@ class WorkerStateMachine:
             return []  # A worker takes at most one contribution per round.
         record = self.builder.build(
             open_round,
-            self.anchor,
+            self.replica,
             values,
             buffers,
             term=self.progress.term,
@@ -518,18 +518,18 @@ class WorkerStateMachine:
             if self._awaits_resync:
                 return effects
         else:
-            snapshot.apply_round(self.progress.term, open_round, commit, self.anchor.roster)
+            snapshot.apply_round(self.progress.term, open_round, commit, self.replica.roster)
             effects = []
         return effects + self._open_round(commit.plan, commit.elapsed_ms / 1000, commit.pause_ms)
 
     def _apply_round(self, open_round: WorkerRound, commit: Commit) -> list[WorkerEffect]:
-        """Apply a committed round to the worker's copy of the global model, and return updates for the local model."""
-        anchor = self.anchor
+        """Apply a committed round to the worker's replica, and return updates for the local model."""
+        replica = self.replica
         plan = open_round.plan
         if plan.kind.is_async and self.membership.incarnation not in commit.async_applied:
             raise MalformedMessageError(f"asynchronous round {plan.round} was committed without this worker's update")
         record = self.contribution_log.in_flight_record(plan.round)
-        mask = anchor.mask_of_own_included_buckets(open_round.included)
+        mask = replica.mask_of_own_included_buckets(open_round.included)
         all_included = mask == (1 << len(open_round.buckets)) - 1
         encoded_delta = open_round.encoded_delta
         encoded_sent = None
@@ -542,10 +542,10 @@ class WorkerStateMachine:
                 encoded_sent = record.encoded_values(mask)
                 sent = np.empty(0, np.float32)
             if all_included and plan.is_top_k:
-                covered_indexer = slice(0, anchor.vector.size) if record.sent_all_progress else record.indexer
+                covered_indexer = slice(0, replica.vector.size) if record.sent_all_progress else record.indexer
 
-        old_buffers = anchor.buffers
-        change = anchor.apply_round(self.progress.term, open_round, commit, self.array_pool)
+        old_buffers = replica.buffers
+        change = replica.apply_round(self.progress.term, open_round, commit, self.array_pool)
         if change is None:
             self.plan = self.open_round = None
             return [SendMessage(ResyncRequest(commit.round))]
@@ -561,10 +561,10 @@ class WorkerStateMachine:
         update = AggregateUpdate(
             plan=plan,
             indices=indices,
-            anchor=read_only_view(before),
-            new_anchor=after if encoded_delta is None else read_only_view(after),
+            replica=read_only_view(before),
+            new_replica=after if encoded_delta is None else read_only_view(after),
             sent=None if sent is None else read_only_view(sent),
-            buffers=None if anchor.buffers is old_buffers else anchor.buffers,
+            buffers=None if replica.buffers is old_buffers else replica.buffers,
             contributed=record is not None,
             fully_included=all_included and record is not None,
             covered_indexer=covered_indexer,
@@ -596,9 +596,9 @@ class WorkerStateMachine:
                 self.builder.on_contribution_included(record, open_round)
         # If a majority contributed to this round, it has committed the previous one, which is therefore durable.
         if 2 * open_round.min_contributors > commit.members:
-            sum_size = self.anchor.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
+            sum_size = self.replica.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
             self.contribution_log.prune(
-                run_round, self.anchor.term_history, self.progress.term_start_s, self.progress.elapsed_s, sum_size
+                run_round, self.replica.term_history, self.progress.term_start_s, self.progress.elapsed_s, sum_size
             )
 
     # --- Snapshots of the global model ----------------------------------------------------------------------
@@ -607,10 +607,10 @@ class WorkerStateMachine:
         config = self.run.require_config()
         self.on_disconnect()  # A catch-up supersedes everything that came before it on this stream.
         if not catch_up.full:
-            self.anchor.read_own_parameters()
-        snapshot = self.snapshot_receiver.begin(catch_up, config, self.anchor, is_first=not self.run.initialized)
+            self.replica.read_own_parameters()
+        snapshot = self.snapshot_receiver.begin(catch_up, config, self.replica, is_first=not self.run.initialized)
         if not self.run.initialized and snapshot.indices is None and snapshot.values.size:
-            self.anchor.begin_receiving_snapshot(snapshot.values[: self.layout.num_parameters])
+            self.replica.begin_receiving_snapshot(snapshot.values[: self.layout.num_parameters])
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
     def _on_snapshot_chunk(self, chunk: SnapshotChunk) -> list[WorkerEffect]:
@@ -622,7 +622,7 @@ class WorkerStateMachine:
 
     def _apply_snapshot(self, snapshot: IncomingSnapshot) -> list[WorkerEffect]:
         """Adopt a completely downloaded global model, correct the local model accordingly, and rejoin the rounds."""
-        anchor = self.anchor
+        replica = self.replica
         catch_up = snapshot.catch_up
         self.snapshot_receiver.finish()
         if snapshot.values.size or not self.run.initialized:
@@ -631,9 +631,9 @@ class WorkerStateMachine:
         predecessor = None
         if self.membership.predecessor_may_be_active:
             predecessor = PreviousProcessState(
-                catch_up.base_round, last_included_contribution(anchor, self.membership.incarnation)
+                catch_up.base_round, last_included_contribution(replica, self.membership.incarnation)
             )
-        before, after = anchor.apply_snapshot(snapshot)
+        before, after = replica.apply_snapshot(snapshot)
         if not ends_with_async_round(catch_up.recent_rounds):
             self.progress.global_round = 0
 
@@ -645,7 +645,7 @@ class WorkerStateMachine:
         else:
             corrections = reconcile(
                 self.contribution_log,
-                anchor,
+                replica,
                 self.membership.incarnation,
                 seed=self.run.require_config().seed,
                 residual_lost_round=catch_up.residual_lost_round,
@@ -653,28 +653,28 @@ class WorkerStateMachine:
             )
             if after.size and not any(isinstance(update, ResetUpdate) for update in corrections):
                 min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
-                long_absence = missed_rounds > ceil_div(anchor.vector.size, min_count)
-                effects.append(CatchUpUpdate(snapshot.indices, before, after, anchor.buffers, long_absence))
+                long_absence = missed_rounds > ceil_div(replica.vector.size, min_count)
+                effects.append(CatchUpUpdate(snapshot.indices, before, after, replica.buffers, long_absence))
             effects += corrections
 
-        if self.membership.incarnation in anchor.roster:
+        if self.membership.incarnation in replica.roster:
             self.membership.predecessor_may_be_active = False
-        if self._awaits_resync:  # The snapshot was partial, but a diverged anchor needs a full one.
-            return [*effects, SendMessage(ResyncRequest(anchor.position.round))]
+        if self._awaits_resync:  # The snapshot was partial, but a diverged replica needs a full one.
+            return [*effects, SendMessage(ResyncRequest(replica.position.round))]
         return [*effects, *self._send_ready(), *self._enter_round()]
 
     def _initialize_model(self, *, weights_differ: bool) -> list[WorkerEffect]:
         """Return the actions that load the global model into the local model when the worker first joins the run."""
         self.run.initialized = True
         if not weights_differ:
-            return [InitializeModel(None, self.anchor.buffers)]
-        round_ = self.anchor.position.round
+            return [InitializeModel(None, self.replica.buffers)]
+        round_ = self.replica.position.round
         source = f"the global model of round {round_}" if round_ else "the initial model"
         warning = LogWarning(
             f"the weights of worker {self.membership.name} differed from {source} and were replaced; the server's "
             "--init-from-worker or --init-from chooses the initial model"
         )
-        return [InitializeModel(self.anchor.vector, self.anchor.buffers), warning]
+        return [InitializeModel(self.replica.vector, self.replica.buffers), warning]
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
         """Return the actions that reset the local model after the run was rolled back or extended."""
@@ -683,22 +683,22 @@ class WorkerStateMachine:
             f"the run was restarted from round {config.generation_round}: "
             f"worker {self.membership.name} discards its own state and takes the global model"
         )
-        return [*discard_local_progress(self.contribution_log, self.anchor, self.anchor.buffers), warning]
+        return [*discard_local_progress(self.contribution_log, self.replica, self.replica.buffers), warning]
 
     def _on_snapshot_request(self, request: SnapshotRequest) -> list[WorkerEffect]:
-        """Upload the worker's copy of the global model, either as the run's initial model or to a recovering server."""
-        anchor = self.anchor
+        """Upload the worker's replica, either as the run's initial model or to a recovering server."""
+        replica = self.replica
         self.transfers.on_upload(0, request.offset)
-        if request.kind is SnapshotKind.INITIAL_MODEL and anchor.status is AnchorStatus.RECEIVING:
+        if request.kind is SnapshotKind.INITIAL_MODEL and replica.status is ReplicaStatus.RECEIVING:
             return [InitialModelRequested(request)]
-        anchor.read_own_parameters()
+        replica.read_own_parameters()
         effects: list[WorkerEffect] = []
-        if request.kind is SnapshotKind.ANCHOR:
-            header = anchor.snapshot_header(self.run.require_config(), self.progress.elapsed_s, NUM_RECENT_ROUNDS)
-            effects.append(SendMessage(replace(header, digest=anchor.reported_digest)))
-        return [*effects, *map(SendMessage, snapshot_chunks(anchor, request, self.sizes.snapshot_chunk_size))]
+        if request.kind is SnapshotKind.REPLICA:
+            header = replica.snapshot_header(self.run.require_config(), self.progress.elapsed_s, NUM_RECENT_ROUNDS)
+            effects.append(SendMessage(replace(header, digest=replica.reported_digest)))
+        return [*effects, *map(SendMessage, snapshot_chunks(replica, request, self.sizes.snapshot_chunk_size))]
 
     def initial_model_chunks(self, request: SnapshotRequest, vector: Floats) -> Iterator[SnapshotChunk]:
         """Adopt `vector`, the model's flat float32 parameters, as the global model and return its upload messages."""
-        self.anchor.restore_initial_vector(vector)
-        return snapshot_chunks(self.anchor, request, self.sizes.snapshot_chunk_size)
+        self.replica.restore_initial_vector(vector)
+        return snapshot_chunks(self.replica, request, self.sizes.snapshot_chunk_size)

@@ -35,7 +35,7 @@ class TransferMonitor:
         self._downloaded = filled
 
     def on_new_global_model(self) -> None:
-        """Record that a round or a catch-up has changed the worker's copy of the global model."""
+        """Record that a round or a catch-up has changed the worker's replica."""
         self.num_advances += 1
         self.is_uploading = False
         self._downloaded = 0

@@ -237,7 +237,7 @@ class CheckpointStore:
     def roll_back_to(self, saved: SavedState) -> SavedState:
         """Roll the run back by writing `saved` as the newest checkpoint, and return the state that was written.
 
-        It gets a higher generation number, which makes the workers discard their copies of the global model.
+        It gets a higher generation number, which makes the workers discard their replicas.
         Checkpoints of later rounds are moved to the subdirectory `ROLLED_BACK_DIR`, replacing those of an earlier
         rollback.
 

@@ -65,9 +65,9 @@ def test_custom_method_example_runs_and_matches_its_equation(
 
     method = load_method("elastic:Elastic:pull=0.3")
     assert load_method(method.to_spec()) == method
-    live, anchor, average, sent = np.random.default_rng(0).normal(size=(4, 10)).astype(np.float32)
-    expected = live + np.float32(0.3) * (average - (anchor + sent))
-    merge = method.merge(MergeInput(anchor, average, sent))
+    live, replica, average, sent = np.random.default_rng(0).normal(size=(4, 10)).astype(np.float32)
+    expected = live + np.float32(0.3) * (average - (replica + sent))
+    merge = method.merge(MergeInput(replica, average, sent))
     assert merge is not None
     np.testing.assert_allclose(merge(live), expected, rtol=1e-5, atol=1e-6)
     with pytest.raises(ConfigError, match=r"^method elastic:Elastic: pull=2 is outside"):

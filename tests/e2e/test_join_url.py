@@ -133,9 +133,9 @@ def test_join_urls_and_revocations_survive_a_server_restart(
     assert "loscar invite" in rejection.value.hint
     with pytest.raises(JoinUrlError, match="join URL late expired on "):
         get_status(JoinUrlIssuer(Path(checkpoint_dir)).issue("late", int(time.time()) - 1))
-    reached = engine_of(session).anchor.position.round
+    reached = engine_of(session).replica.position.round
     wait_until(
-        lambda: session.step() or engine_of(session).anchor.position.round > reached + 2,
+        lambda: session.step() or engine_of(session).replica.position.round > reached + 2,
         "the other worker keeps training",
     )
     assert session.status.reconnects == 0

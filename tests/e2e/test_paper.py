@@ -1,7 +1,7 @@
 """Compares real processes over gRPC with a direct implementation of the papers' equations.
 
 The runs are deterministic: worker i takes exactly N_i steps, sends, takes exactly Q_i more, and merges. Both numbers
-differ between workers. `reference` uses only full vectors, with no deltas, anchors or buckets.
+differ between workers. `reference` uses only full vectors, with no deltas, replicas or buckets.
 """
 
 from __future__ import annotations

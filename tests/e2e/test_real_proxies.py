@@ -75,9 +75,9 @@ class ProxiedRun:
 
     def train(self, rounds: int = 10) -> None:
         sessions = self.workers.sessions.values()
-        goal = max(engine_of(session).anchor.position.round for session in sessions) + rounds
+        goal = max(engine_of(session).replica.position.round for session in sessions) + rounds
         self.workers.train_until(
-            lambda: all(engine_of(s).anchor.position.round >= goal for s in sessions), "rounds pass"
+            lambda: all(engine_of(s).replica.position.round >= goal for s in sessions), "rounds pass"
         )
 
     def finish(self, reconnects: int = 0) -> None:
@@ -87,7 +87,7 @@ class ProxiedRun:
         self._servers[-1].end_run()
         audit = self.workers.finish_and_audit()
         assert (audit.failures, audit.lost, audit.doubled) == ([], 0, 0)
-        assert len({engine_of(session).anchor.digest for session in self.workers.sessions.values()}) == 1
+        assert len({engine_of(session).replica.digest for session in self.workers.sessions.values()}) == 1
         for server in self._servers:
             assert not any(word in server.err.lower() for word in ("rejected", "handshake", "traceback")), server.err
 

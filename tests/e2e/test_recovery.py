@@ -72,7 +72,7 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
         crew.join(dict.fromkeys(("w0", "w1", "w2"), gate.address))
         crew.train_until(lambda: status_of(first.address).elapsed_s > 2, "the run is confirmed")
         move_address_to(replacement)
-        crew.train_until(lambda: all(engine_of(s).anchor.position.term == 2 for s in crew.sessions.values()), "term 2")
+        crew.train_until(lambda: all(engine_of(s).replica.position.term == 2 for s in crew.sessions.values()), "term 2")
         move_address_to(first)
         crew.train_until(lambda: first.popen.poll() is not None, "the first server steps down")
         assert first.wait() == 19
@@ -157,9 +157,9 @@ def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Audi
     server = processes.server(*crew.server_flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "bad"), server.address))
     crew.wait_for_rounds(server)
-    anchor = engine_of(crew.sessions["bad"]).anchor
-    next_digest = anchor.next_digest
-    anchor.next_digest = lambda *round_: next_digest(*round_) ^ 1  # type: ignore[method-assign]
+    replica = engine_of(crew.sessions["bad"]).replica
+    next_digest = replica.next_digest
+    replica.next_digest = lambda *round_: next_digest(*round_) ^ 1  # type: ignore[method-assign]
     with pytest.raises(ReplicaDivergedError, match="diverged from the global model again"):
         crew.train_until(lambda: False, "the worker fails")
     bad = crew.sessions.pop("bad")
@@ -183,7 +183,7 @@ def test_draining_worker_sends_all_its_progress(processes: Processes, crew: Audi
     draining.start()
     crew.train_until(lambda: not draining.is_alive(), "the worker drains")
     assert outcome == [True]
-    unsent = crew.audit_logs["leaver"].live() - engine_of(leaver).anchor.vector
+    unsent = crew.audit_logs["leaver"].live() - engine_of(leaver).replica.vector
     np.testing.assert_allclose(unsent, 0, atol=1e-6)
     crew.sessions.pop("leaver").close()
     crew.audit_logs["leaver"].close(leaver)

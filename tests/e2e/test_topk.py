@@ -49,8 +49,8 @@ class RandomWalkWorker:
 
     @property
     def unsent(self) -> np.ndarray:
-        """Unsent progress: the local weights minus the anchor."""
-        return self.model.weight.detach().numpy().ravel() - engine_of(self.session).anchor.vector
+        """Unsent progress: the local weights minus the replica."""
+        return self.model.weight.detach().numpy().ravel() - engine_of(self.session).replica.vector
 
 
 def join_workers(address: str, *names: str) -> list[RandomWalkWorker]:

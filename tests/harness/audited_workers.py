@@ -120,7 +120,7 @@ class AuditedWorkers:
 
         def is_held_open() -> bool:
             """Return whether all workers are in the same round and only the last one has yet to contribute."""
-            same_position = len({engine_of(s).anchor.position for s in self.sessions.values()}) == 1
+            same_position = len({engine_of(s).replica.position for s in self.sessions.values()}) == 1
             return (
                 same_position
                 and mailbox.pending_round is not None
@@ -129,8 +129,8 @@ class AuditedWorkers:
 
         self.train_until(is_held_open, "all workers but one have contributed")
         self.paused = set(self.sessions)
-        anchors = [engine_of(session).anchor for session in self.sessions.values()]
-        [(round_, digest)] = {(anchor.position.round, anchor.digest) for anchor in anchors}
+        replicas = [engine_of(session).replica for session in self.sessions.values()]
+        [(round_, digest)] = {(replica.position.round, replica.digest) for replica in replicas}
         return HeldRound(round_, digest, {engine_of(s).membership.incarnation.hex() for s in contributors})
 
     def assert_round_resumes(self, server: Server, held: HeldRound) -> None:

@@ -382,7 +382,7 @@ class Cluster(InvariantChecker):
 
     def describe(self) -> str:
         lines = [
-            f"{w.name} peer={w.peer} out={w.stopped} at {w.engine.anchor.position} plan={w.engine.plan} "
+            f"{w.name} peer={w.peer} out={w.stopped} at {w.engine.replica.position} plan={w.engine.plan} "
             f"open={w.open is not None} waiting={len(w.updates)} posted={len(w.posted)}"
             for w in self.workers
         ]

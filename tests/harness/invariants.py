@@ -76,14 +76,14 @@ class InvariantChecker:
         engine = worker.engine
         if self.oracle is None or not engine.run.initialized or worker.crashed:
             return
-        anchor, contribution_log = engine.anchor, engine.contribution_log
-        if ends_with_async_round(anchor.history.last(1)) or is_applied_after(
-            anchor.inclusion.entry_for(engine.membership.incarnation), anchor
+        replica, contribution_log = engine.replica, engine.contribution_log
+        if ends_with_async_round(replica.history.last(1)) or is_applied_after(
+            replica.inclusion.entry_for(engine.membership.incarnation), replica
         ):
             return  # This state is private to a straggler.
-        node = self.oracle.node_of(anchor)
-        assert node is not None, f"{worker.name} holds {anchor.position}, which nobody committed"
-        self.oracle.check_equal(anchor, node, worker.name)
+        node = self.oracle.node_of(replica)
+        assert node is not None, f"{worker.name} holds {replica.position}, which nobody committed"
+        self.oracle.check_equal(replica, node, worker.name)
         assert engine.progress.term >= self._terms.get(engine.membership.incarnation, 0), "the worker's term decreased"
         self._terms[engine.membership.incarnation] = engine.progress.term
         contributions = self.oracle.contributions.get(engine.membership.incarnation, [])
@@ -94,7 +94,7 @@ class InvariantChecker:
         )
         assert min(contribution_log.included, contribution_log.deferred, contribution_log.outstanding) >= 0
         if worker.finished and engine.run.config is not None and engine.run.config.final_round is FinalRound.DENSE:
-            assert worker.live.tobytes() == anchor.vector.tobytes(), "the final local model is not the global model"
+            assert worker.live.tobytes() == replica.vector.tobytes(), "the final local model is not the global model"
             return
         merged = worker.merged_parameters(self.scratch_model)
         if (
@@ -105,14 +105,14 @@ class InvariantChecker:
             # If a server loses the residual, the progress in it returns to the workers.
             sums, zeros = (node.included_sum, node.content.in_model), np.zeros(merged.size)
             included = np.stack([by_owner.get(engine.membership.incarnation, zeros) for by_owner in sums])
-            error = merged - anchor.vector.astype(np.float64) - worker.progress + included
+            error = merged - replica.vector.astype(np.float64) - worker.progress + included
             for plan in [ancestor.plan for ancestor in node.chain() if ancestor.plan is not None]:
                 if plan.kind is RoundKind.FINAL:  # The global model replaced the local values here.
                     error[:, plan.indices(engine.run.config.seed, merged.size)] = 0
             worst = float(np.abs(error).max(1).min())
             scale = 1 + float(np.abs(worker.progress).max()) / 10
             assert worst <= self.tolerance * scale, (
-                f"{worker.name} at {anchor.position}: the progress is off by {worst}"
+                f"{worker.name} at {replica.position}: the progress is off by {worst}"
             )
 
     def on_worker_event(self, worker: SimWorker) -> None:

@@ -1,11 +1,11 @@
 """An independent model of a run that knows which contributions each committed state includes.
 
 The oracle records every contribution and observes the server's effects. It recomputes the states with
-`chaos_run.accounting`, which also audits real processes. With global model c, residual e, local model x and anchor
+`chaos_run.accounting`, which also audits real processes. With global model c, residual e, local model x and replica
 a, the checked properties are:
 
 (a) c + e equals the parent's c + e plus the aggregate of the new synchronous and straggler updates δ̂, bit for bit.
-(b) x − a equals the worker's steps minus its contributions that the anchor's state includes.
+(b) x − a equals the worker's steps minus its contributions that the replica's state includes.
 (c) Replicas of the same state are bitwise equal.
 (d) A state's round follows its parent's round, and no state includes a contribution twice.
 (e) The contribution log counts the included, deferred and outstanding contributions correctly.
@@ -54,7 +54,7 @@ class ObservedContribution(accounting.SentContribution):
         (term,), incarnation = record.terms, engine.membership.incarnation
         indices = record.indices.copy() if record.plan.is_top_k else None
         return cls(
-            incarnation, record.plan, term, engine.anchor.digest, record.sent.copy(), indices, incarnation, buffers
+            incarnation, record.plan, term, engine.replica.digest, record.sent.copy(), indices, incarnation, buffers
         )
 
 

@@ -23,7 +23,7 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
-from loscar_core.worker.anchor import AnchorStatus
+from loscar_core.worker.replica import ReplicaStatus
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 
@@ -314,7 +314,7 @@ class _Schedule:
             return
         if stream is None:
             return
-        held_back = (SnapshotKind.INITIAL_MODEL, SnapshotKind.ANCHOR)
+        held_back = (SnapshotKind.INITIAL_MODEL, SnapshotKind.REPLICA)
         kept = [m for m in stream.up if not isinstance(m, SnapshotChunk) or m.kind not in held_back]
         stream.up.clear()
         stream.up.extend(kept)
@@ -336,7 +336,7 @@ class _Schedule:
         if (
             stream is None
             or not stream.wire
-            or engine.anchor.status is not AnchorStatus.IN_SYNC
+            or engine.replica.status is not ReplicaStatus.IN_SYNC
             or engine.snapshot_receiver.incoming is not None
         ):
             return
@@ -361,7 +361,7 @@ class _Schedule:
     def _request_stop(self) -> None:
         """Make a worker request the end of the run, even if it is disconnected."""
         worker = self.random.choice(self.cluster.workers)
-        if worker.engine.anchor.position.round > self.chaos.rounds // 3 and not worker.stopped:
+        if worker.engine.replica.position.round > self.chaos.rounds // 3 and not worker.stopped:
             self.stop_requester = worker
             worker.send(worker.engine.request_stop("enough"))
 
@@ -376,7 +376,7 @@ class _Schedule:
         sometimes the least advanced comes first.
         """
         holders = [w for w in self.cluster.workers if not w.stopped]
-        holders.sort(key=lambda w: w.engine.anchor.position.round)
+        holders.sort(key=lambda w: w.engine.replica.position.round)
         draw = self.random.random()
         now = self.cluster.now
         late = holders[-1:] if draw < 0.4 else holders[1:] if draw < 0.6 else []
@@ -422,11 +422,11 @@ class _Schedule:
         holders = self._replica_holders()
         if not holders or cluster.oracle is None:
             return
-        top = max((w.engine.anchor for w in holders), key=lambda a: (a.position.round, a.position.term))
+        top = max((w.engine.replica for w in holders), key=lambda a: (a.position.round, a.position.term))
         others = [
-            w for w in holders if (w.engine.anchor.position, w.engine.anchor.digest) != (top.position, top.digest)
+            w for w in holders if (w.engine.replica.position, w.engine.replica.digest) != (top.position, top.digest)
         ]
-        needed = min((w.engine.anchor.members // 2 + 1 for w in others), default=len(holders))
+        needed = min((w.engine.replica.members // 2 + 1 for w in others), default=len(holders))
         node = cluster.oracle.node_of(top)
         if node is not None and node.parent is not None and 2 * len(others) < len(holders) and len(others) < needed:
             cluster.durable_states.append(node)
@@ -434,7 +434,7 @@ class _Schedule:
     def _can_recover(self) -> bool:
         cluster = self.cluster
         rounds_held = [
-            w.engine.anchor.position.round for w in cluster.workers if not w.stopped and not has_straggler_state(w)
+            w.engine.replica.position.round for w in cluster.workers if not w.stopped and not has_straggler_state(w)
         ]
         if self.chaos.kill_after_minority_commit and not 0 < 2 * rounds_held.count(self._round()) < len(rounds_held):
             return False
@@ -447,32 +447,32 @@ class _Schedule:
         ):
             return False  # Only the server knows the state of the crashed processes.
         holders = self._replica_holders()
-        rounds = [w.engine.anchor.position.round for w in holders]
+        rounds = [w.engine.replica.position.round for w in holders]
         if not holders or max(rounds) == 0:
             return True
-        furthest = max(holders, key=lambda w: (w.engine.anchor.position.round, w.engine.anchor.position.term))
-        top = cluster.oracle.node_of(furthest.engine.anchor)
+        furthest = max(holders, key=lambda w: (w.engine.replica.position.round, w.engine.replica.position.term))
+        top = cluster.oracle.node_of(furthest.engine.replica)
         assert top is not None
         chain = {id(node) for node in top.chain()}
         recent = []
         for w in holders:
-            node = cluster.oracle.node_of(w.engine.anchor)
+            node = cluster.oracle.node_of(w.engine.replica)
             assert node is not None
             before = node.parent if id(node) not in chain else node
             if node.position.round >= top.position.round - 1 and (before is None or id(before) in chain):
                 recent.append(w)
         behind = [w for w in holders if w not in recent]
-        few = all(w.engine.anchor.members // 2 + 1 > len(behind) for w in behind)
+        few = all(w.engine.replica.members // 2 + 1 > len(behind) for w in behind)
         return 2 * len(recent) > len(holders) and few
 
 
 def has_never_contributed(worker: SimWorker) -> bool:
-    return worker.engine.anchor.inclusion.entry_for(worker.engine.membership.incarnation).round == 0
+    return worker.engine.replica.inclusion.entry_for(worker.engine.membership.incarnation).round == 0
 
 
 def has_straggler_state(worker: SimWorker) -> bool:
     """Return whether the worker holds a straggler's private state."""
-    return ends_with_async_round(worker.engine.anchor.history.last(1))
+    return ends_with_async_round(worker.engine.replica.history.last(1))
 
 
 DEFAULTS = RandomSchedule(

@@ -244,7 +244,7 @@ class ManualWorker:
         opened = self.wait_open()
         self.opened = None
         plan, size = opened.plan, opened.indices.size
-        values = self.engine.anchor.gather(plan, opened.indices, 0, size) + np.float32(value)
+        values = self.engine.replica.gather(plan, opened.indices, 0, size) + np.float32(value)
         for message in self.engine.make_contribution(opened, values, NO_BUFFERS, 1, 0) or []:
             self.stream.send(message)
         return plan
@@ -258,7 +258,7 @@ class ManualWorker:
                 if isinstance(effect, AggregateUpdate) and effect.plan.round == plan.round:
                     [commit] = [m for m in self.received if isinstance(m, Commit)]
                     included = [m.included for m in self.received if isinstance(m, AggregateChunk) and m.offset == 0]
-                    return RoundOutcome(effect.new_anchor - effect.anchor, commit.members, included)
+                    return RoundOutcome(effect.new_replica - effect.replica, commit.members, included)
 
     def keep_alive(self) -> None:
         """Send heartbeats from a background thread until the stream closes."""

@@ -72,7 +72,7 @@ class RecoveryScenario:
 
     def send_snapshot(self, peer: int, vector: np.ndarray | None = None, **changes: Any) -> None:
         """Send the requested snapshot from `peer`, with `changes` applied to its header."""
-        assert self.server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
+        assert self.server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA)
         vector = self.state.vector if vector is None else vector
         fields = {
             name: self.report[name] for name in ("position", "digest", "term_history", "recent_rounds", "members")
@@ -81,4 +81,4 @@ class RecoveryScenario:
             **fields, inclusion=self.state.inclusion.entries(), config=self.report["config"], elapsed_s=1.0
         )
         self.server.send(peer, replace(header, **changes))
-        self.server.send(peer, SnapshotChunk(SnapshotKind.ANCHOR, 0, vector.size, vector.tobytes()))
+        self.server.send(peer, SnapshotChunk(SnapshotKind.REPLICA, 0, vector.size, vector.tobytes()))

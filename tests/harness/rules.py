@@ -52,10 +52,10 @@ def commit_by_bucket(patch: pytest.MonkeyPatch) -> RandomSchedule:
         if bucket.is_buffer or current.filled[bucket.index] < bucket.size:
             return effects
         indices = as_indices(current.indexer)[bucket.start : bucket.stop]
-        old = self.anchor.vector[indices].copy()
-        self.anchor.vector[indices] += current.delta[bucket.start : bucket.stop]
+        old = self.replica.vector[indices].copy()
+        self.replica.vector[indices] += current.delta[bucket.start : bucket.stop]
         current.delta[bucket.start : bucket.stop] = 0
-        return [*effects, CatchUpUpdate(indices, old, self.anchor.vector[indices].copy(), None, long_absence=False)]
+        return [*effects, CatchUpUpdate(indices, old, self.replica.vector[indices].copy(), None, long_absence=False)]
 
     patch.setattr(WorkerStateMachine, "on_message", eager)
     return KILLS
@@ -141,7 +141,7 @@ def ignore_roster(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
     def present(self: WorkerStateMachine, message: ServerMessage) -> list[WorkerEffect]:
         if isinstance(message, Commit):
-            self.anchor.local_slots = (self.membership.slot,)
+            self.replica.local_slots = (self.membership.slot,)
         return original(self, message)
 
     patch.setattr(WorkerStateMachine, "on_message", present)

@@ -245,7 +245,7 @@ class SimWorker:
             match effect:
                 case we.InitializeModel():
                     self.progress[:] = 0
-                    self.joined_round = self.engine.anchor.position.round
+                    self.joined_round = self.engine.replica.position.round
                 case we.RoundOpened():
                     self.last_server = None if self.stream is None else self.stream.server
 
@@ -262,4 +262,4 @@ class SimWorker:
         if isinstance(update, we.CatchUpUpdate) and update.long_absence:
             # Rejoining after a long absence may discard part of the progress.
             indices = slice(None) if update.indices is None else update.indices
-            self.progress[indices] += (self.live - self._before)[indices] - (update.new_anchor - update.anchor)
+            self.progress[indices] += (self.live - self._before)[indices] - (update.new_replica - update.replica)

@@ -142,5 +142,5 @@ class SlowLink(Cluster):
         total = np.zeros(self.replica.vector.size)
         for worker in self.workers:
             worker.merge()
-            total += worker.progress - (worker.live.astype(float) - worker.engine.anchor.vector)
+            total += worker.progress - (worker.live.astype(float) - worker.engine.replica.vector)
         return total / len(self.workers)

@@ -25,7 +25,7 @@ class SteppedWorker:
     @property
     def round(self) -> int:
         """The last committed round that this worker has received."""
-        return engine_of(self.session).anchor.position.round
+        return engine_of(self.session).replica.position.round
 
     def vector(self) -> np.ndarray:
         return torch.cat([p.detach().reshape(-1) for p in self.model.parameters()]).numpy()

@@ -41,10 +41,10 @@ def accounted_progress(cluster: Cluster, *incarnations: SimWorker) -> np.ndarray
     """Return a worker's progress per coordinate that is in the global model or still unsent."""
     assert cluster.oracle is not None
     last = incarnations[-1]
-    node = cluster.oracle.node_of(last.engine.anchor)
+    node = cluster.oracle.node_of(last.engine.replica)
     assert node is not None
     last.merge()
-    total = last.live.astype(np.float64) - last.engine.anchor.vector
+    total = last.live.astype(np.float64) - last.engine.replica.vector
     for incarnation in {w.engine.membership.incarnation for w in incarnations}:
         total = total + node.included_sum.get(incarnation, 0.0)
     return total

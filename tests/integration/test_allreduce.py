@@ -242,7 +242,7 @@ def test_pending_call_fails_when_the_session_is_replaced(
     pending: Future[Tensor] = pool.submit(crew.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
     old = engine_of(crew.sessions["w0"])
-    vectors = old.anchor.vector, old.anchor.buffers
+    vectors = old.replica.vector, old.replica.buffers
     successor = WorkerStateMachine(
         "w0", make_incarnation_id(old.membership.secret, bytes(16)), old.layout, *vectors, secret=old.membership.secret
     )
@@ -298,7 +298,7 @@ def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, 
             stream.send(first)
             assert "must be a hello" in stream.status()[1]
         for number, (chunks, reason) in enumerate(cases):
-            vectors = engine.anchor.vector, engine.anchor.buffers
+            vectors = engine.replica.vector, engine.replica.buffers
             other = WorkerStateMachine(f"bad{number}", bytes([number + 1]) * 16, engine.layout, *vectors)
             with RawStream(channel) as stream:
                 for message in (other.make_hello(), *chunks):

@@ -82,7 +82,7 @@ async def run_worker(address: str, seed: int, step: float = 1.0, **options: floa
     def deliver(effects: Sequence[WorkerEffect]) -> None:
         for effect in effects:
             if isinstance(effect, RoundOpened):
-                connection.send(engine.make_contribution(effect, engine.anchor.vector + step, NO_BUFFERS, 1, 0) or ())
+                connection.send(engine.make_contribution(effect, engine.replica.vector + step, NO_BUFFERS, 1, 0) or ())
             elif isinstance(effect, RunEnded):
                 connection.leave(LeaveReason.FINISHED)
 
@@ -103,7 +103,7 @@ def test_run_finishes_although_no_stream_carries_a_model_or_a_round(
             assert service.machine.replica is not None
             assert service.machine.ending.lost_progress == {}
             for engine in engines:
-                np.testing.assert_array_equal(engine.anchor.vector, service.machine.replica.vector)
+                np.testing.assert_array_equal(engine.replica.vector, service.machine.replica.vector)
                 assert engine.contribution_log.records[2].subtracted_mask == 0b1111  # All buckets of the final round.
 
     asyncio.run(main())
@@ -207,7 +207,7 @@ def test_fetch_starts_over_if_the_server_has_lost_its_copy_and_releases_the_copy
             download.add(first)
             await client._continue_download(download)
             assert download.model is not None
-            np.testing.assert_array_equal(download.model.vector, engine.anchor.vector)
+            np.testing.assert_array_equal(download.model.vector, engine.replica.vector)
             await client.fetch_model()
             await client.close()
             assert list(service._downloads._downloads) == [download.id]

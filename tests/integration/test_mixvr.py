@@ -196,11 +196,11 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
     session = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
     engine.run.config = RunConfig(method=text)
     [model_sync] = session.model_syncs
-    before, anchor, correction = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
+    before, replica, correction = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
     for update in (
         CorrectionUpdate(None, correction),
         CorrectionUpdate(np.array([0, 2]), -correction[:2]),
-        CatchUpUpdate(None, anchor, correction, None, long_absence=False),
+        CatchUpUpdate(None, replica, correction, None, long_absence=False),
     ):
         session.communicator.deliver_to_training_thread([update])
         model_sync.merge_pending()

@@ -189,9 +189,9 @@ def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytes
         trainer.train()
         assert not is_final()
         addresses = {p.data_ptr() for p in trainer.model.parameters()}
-        anchor_ref = weakref.ref(engine_of(session).anchor.vector)
+        replica_ref = weakref.ref(engine_of(session).replica.vector)
     assert is_final()
-    assert anchor_ref() is None, "the copy of the global model is freed"
+    assert replica_ref() is None, "the replica is freed"
     assert addresses.isdisjoint(p.data_ptr() for p in trainer.model.parameters()), "parameters are unflattened"
     assert [r.getMessage() for r in caplog.records if "after the run's end are undone" in r.getMessage()] != []
     assert len(caplog.records) == 1
@@ -572,7 +572,7 @@ def test_run_end_is_delivered_with_the_last_update(processes: Processes, monkeyp
     assert session.steps == 4 * 3
 
 
-def test_new_worker_starts_at_its_anchor(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_worker_starts_at_its_replica(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds that are committed while a new worker loads its first model are applied exactly once."""
     load = FlatModel.load_parameters
 

@@ -138,7 +138,7 @@ def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype)
     run = make_cluster(
         3, aggregation=Aggregation.MEAN, density=0.5, selection=SelectionKind.RANDOM, wire_dtype=wire_dtype
     )
-    start = run.workers[0].engine.anchor.vector.astype(np.float64)
+    start = run.workers[0].engine.replica.vector.astype(np.float64)
     total = np.zeros(start.size)
     for _ in range(6):
         rounds = run_round(run, in_flight=0)

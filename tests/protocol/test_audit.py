@@ -173,7 +173,8 @@ def records(correct_records: AuditRecords) -> AuditRecords:
     """Return a copy of the correct records that a test may modify."""
     evidence = correct_records.run_records
     endings = [
-        replace(e, live=e.live.copy(), anchor=e.anchor.copy(), learned=e.learned.copy()) for e in evidence.final_records
+        replace(e, live=e.live.copy(), replica=e.replica.copy(), learned=e.learned.copy())
+        for e in evidence.final_records
     ]
     sent = {file: list(taken) for file, taken in evidence.sent.items()}
     return replace(correct_records, run_records=RunRecords(list(evidence.events), sent, endings))
@@ -187,7 +188,7 @@ def test_audit_detects_a_lost_step(records: AuditRecords) -> None:
 
 
 def test_audit_detects_a_replica_that_differs_in_one_bit(records: AuditRecords) -> None:
-    records.run_records.final_records[1].anchor.view(np.uint32)[3] ^= 1
+    records.run_records.final_records[1].replica.view(np.uint32)[3] ^= 1
     assert "w1 holds another state than w0" in records.run_audit().failures
 
 
@@ -199,7 +200,7 @@ def test_audit_detects_a_local_model_that_differs_from_the_global_model(records:
 
 def test_audit_detects_a_global_model_that_differs_from_the_replay(records: AuditRecords) -> None:
     for ending in records.run_records.final_records:
-        ending.anchor[0] += 1
+        ending.replica[0] += 1
         ending.live[0] += 1
     assert "the replayed consensus is not the one that the workers hold" in records.run_audit().failures
 

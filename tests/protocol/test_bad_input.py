@@ -153,7 +153,7 @@ def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -
     good = SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, 8, server.vector.tobytes())
     nan = np.full(8, np.nan, np.float32).tobytes()
     changes: dict[str, dict[str, Any]] = {
-        "kind": {"kind": SnapshotKind.ANCHOR},
+        "kind": {"kind": SnapshotKind.REPLICA},
         "total": {"total": 9},
         "offset": {"offset": 2},
         "odd": {"values": bytes(31)},

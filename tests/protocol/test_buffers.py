@@ -109,7 +109,7 @@ def test_unchanged_buffers_are_sent_only_in_full_snapshots() -> None:
     assert catch_up.buffers == FIRST_BUCKET_SIZE
     run_rounds(1)
     for worker in run.workers:
-        assert worker.engine.anchor.buffers.tobytes() == state.buffers.tobytes()
+        assert worker.engine.replica.buffers.tobytes() == state.buffers.tobytes()
     assert state.buffers[FIRST_BUCKET_SIZE:].tobytes() == unchanged
 
 

@@ -33,7 +33,7 @@ def test_reconnected_worker_catches_up_while_rounds_continue(full: bool) -> None
     run.run(until=lambda: regular.merged_round >= 3)
     run.cut(lagging)
     run.run(until=lambda: regular.merged_round >= 6)
-    base_round = lagging.engine.anchor.position.round
+    base_round = lagging.engine.replica.position.round
     run.connect(lagging)
     run.deliver_up(lagging)
     stream = lagging.stream
@@ -70,8 +70,8 @@ def test_rounds_committed_during_a_transfer_are_applied_to_the_snapshot() -> Non
                 run.train(regular)
                 run.run_io_callbacks(regular)
         run.drain(joiner)
-        assert joiner.engine.anchor.position == run.machine.replica.position  # type: ignore[union-attr]
-        assert len(joiner.engine.anchor.history.last(100)) >= commits
+        assert joiner.engine.replica.position == run.machine.replica.position  # type: ignore[union-attr]
+        assert len(joiner.engine.replica.history.last(100)) >= commits
         run.check()
 
 
@@ -142,8 +142,8 @@ def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
     assert joiner.run.initialized
     assert not [notice for notice in server.logged(LogLine) if "diverged" in notice.text]
     assert server.machine.replica is not None
-    np.testing.assert_array_equal(joiner.anchor.vector, server.machine.replica.vector)
-    np.testing.assert_array_equal(joiner.anchor.buffers, server.machine.replica.buffers)
+    np.testing.assert_array_equal(joiner.replica.vector, server.machine.replica.vector)
+    np.testing.assert_array_equal(joiner.replica.buffers, server.machine.replica.buffers)
 
 
 def test_aggregate_for_transferred_coordinates_must_have_values() -> None:
@@ -247,7 +247,7 @@ def test_worker_beyond_the_backlog_limit_gets_a_catch_up_instead_of_aggregates()
         run.tick(0.1)
     run.drain(slow)
     assert member.is_streaming
-    assert slow.engine.anchor.position.round >= 10
+    assert slow.engine.replica.position.round >= 10
     run.check()
     slow.speed = slow.link = 1.0
     run.run()
@@ -275,7 +275,7 @@ def test_abandoned_snapshot_transfer_is_restarted() -> None:
     member = next(m for m in run.machine.members.by_peer.values() if m.name == "joiner")
     assert not member.is_streaming
     run.drain(joiner)
-    assert joiner.engine.anchor.position.round == 8
+    assert joiner.engine.replica.position.round == 8
     run.check()
     run.run()
     run.check_end()
@@ -370,8 +370,8 @@ def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer
     offsets = [v.offset for v in values if isinstance(v, SnapshotChunk) and v.total == 40 + buffer_size]
     assert offsets[0] == catch_up.resume_offset
     run.drain(joiner)
-    assert joiner.engine.anchor.position == run.machine.replica.position  # type: ignore[union-attr]
-    np.testing.assert_array_equal(joiner.engine.anchor.vector, run.machine.replica.vector)  # type: ignore[union-attr]
+    assert joiner.engine.replica.position == run.machine.replica.position  # type: ignore[union-attr]
+    np.testing.assert_array_equal(joiner.engine.replica.vector, run.machine.replica.vector)  # type: ignore[union-attr]
     run.check()
     run.run()
     run.check_end()

@@ -68,7 +68,7 @@ class RecordingCluster(Cluster):
         super().__init__(2, config, buffer_size=3)
         self.transcript: list[str] = []
         for i, worker in enumerate(self.workers):
-            worker.live = worker.engine.anchor.vector[:] = np.arange(self.layout.num_parameters, dtype=np.float32)
+            worker.live = worker.engine.replica.vector[:] = np.arange(self.layout.num_parameters, dtype=np.float32)
             worker.rng = ExactSteps(10 * i)  # type: ignore[assignment]
 
     def record(self, sender: str, messages: deque[Any]) -> None:

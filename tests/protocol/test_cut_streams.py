@@ -122,7 +122,7 @@ def test_resumed_upload_with_the_wrong_checksum_begins_again() -> None:
     np.testing.assert_array_equal(server.machine.replica.vector, other)
 
 
-def test_anchor_upload_resumes_on_a_recovering_server() -> None:
+def test_replica_upload_resumes_on_a_recovering_server() -> None:
     old = ScriptedServer().start(1)
     old.contribute(1)
     state = old.machine.replica
@@ -249,13 +249,13 @@ def test_catch_up_completes_over_short_streams(
     run.run(until=lambda: absent.merged_round >= 2)
     run.cut(absent)
     commit_rounds(run, regular, missed)
-    old_position = absent.engine.anchor.position
+    old_position = absent.engine.replica.position
     for _ in range(30):
         stream = run.connect(absent, was_cut=True)
         run.deliver_up(absent)
         while stream.down and stream.num_down < 12:
             run.deliver_down(absent)
-        if absent.engine.anchor.position != old_position:
+        if absent.engine.replica.position != old_position:
             break
         run.cut(absent)
         commit_rounds(run, regular, per_stream)

@@ -69,7 +69,7 @@ def test_equally_many_conflicting_reports_replace_an_unconfirmed_run() -> None:
     assert server.machine.phase is ServerPhase.RECOVERING
     for peer, name in ((21, "w1"), (23, "w3")):
         server.hello(peer, name, **report)
-    assert any(server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (12, 21, 23))
+    assert any(server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA) for peer in (12, 21, 23))
 
 
 @pytest.mark.parametrize("term", [2, MAX_PLAUSIBLE_TERM_JUMP, 10**9, 1 << 62])
@@ -125,7 +125,7 @@ def test_unconfirmed_replica_is_not_chosen_for_recovery(extra_rounds: int) -> No
     for peer in (1, 2, 3):
         run.server.hello(peer, f"w{peer}", **report)
     assert run.server.last(4, SnapshotRequest) is None
-    assert any(run.server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))
+    assert any(run.server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA) for peer in (1, 2, 3))
 
 
 def test_snapshot_that_differs_from_the_report_is_rejected() -> None:
@@ -268,7 +268,7 @@ def test_run_with_only_empty_rounds_is_recovered() -> None:
     for _ in range(60):
         run.pass_time(1.0)
         run.drain()
-    assert {w.engine.anchor.position.round > 0 for w in run.workers} == {True}
+    assert {w.engine.replica.position.round > 0 for w in run.workers} == {True}
     assert {w.steps for w in run.workers} == {0}
     run.kill_server()
     run.start_server()

@@ -21,7 +21,7 @@ def test_honest_conversations_commit_rounds_without_rejections() -> None:
     for data in runs:
         target = drive(data)
         if isinstance(target, WorkerTarget):
-            assert target.engine.anchor.position.round >= 5
+            assert target.engine.replica.position.round >= 5
             assert target.engine.contribution_log.included >= 4
             assert not target.ended
         else:
@@ -30,7 +30,7 @@ def test_honest_conversations_commit_rounds_without_rejections() -> None:
             assert not target.machine.members.departures.rejection_counts
     slow = drive(runs[-1])
     assert isinstance(slow, WorkerTarget)
-    assert slow.engine.anchor.history.last(1)[-1].plan.kind.is_async
+    assert slow.engine.replica.history.last(1)[-1].plan.kind.is_async
 
 
 @pytest.mark.slow

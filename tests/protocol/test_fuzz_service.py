@@ -137,7 +137,7 @@ def valid_messages(target: Target) -> dict[str, WorkerMessage]:
     # An incarnation of zeros belongs to no worker.
     engine = make_engine(f"stranger {target.num_clients}", DIMENSION, (target.num_clients + 1).to_bytes(16, "little"))
     opened = target.honest.wait_open()
-    position = target.honest.engine.anchor.position
+    position = target.honest.engine.replica.position
     checksum = opened.plan.checksum(target.honest.engine.run.config.seed, DIMENSION)  # type: ignore[union-attr]
     zeros = bytes(4 * opened.indices.size)
     term = target.honest.engine.progress.term
@@ -150,7 +150,7 @@ def valid_messages(target: Target) -> dict[str, WorkerMessage]:
         "ready": Ready(position),
         "resync_request": ResyncRequest(position.round),
         "model": SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, DIMENSION, bytes(4 * DIMENSION)),
-        "anchor": SnapshotChunk(SnapshotKind.ANCHOR, 0, DIMENSION, bytes(4 * DIMENSION)),
+        "replica": SnapshotChunk(SnapshotKind.REPLICA, 0, DIMENSION, bytes(4 * DIMENSION)),
         "state": SnapshotHeader(position, 0, TermHistory(((1, 1),)), {}, (), 1, RunConfig(), 1.0),
         "leave": Leave(LeaveReason.LEFT),
     }
@@ -165,7 +165,7 @@ MESSAGE_NAMES = [
     "ready",
     "resync_request",
 ]
-MESSAGE_NAMES += ["model", "anchor", "state", "leave"]
+MESSAGE_NAMES += ["model", "replica", "state", "leave"]
 SEEDS = st.integers(0, 1 << 32)
 MESSAGE = st.tuples(
     st.sampled_from(MESSAGE_NAMES), st.sampled_from(["as it is", "as it is", "a field", "bytes"]), SEEDS
@@ -238,12 +238,12 @@ def fuzz_stream(target: Target, script: list[tuple[str, Any, int]]) -> None:
 
 
 def test_fuzzed_streams_are_rejected_and_the_run_continues(target: Target) -> None:
-    before, rounds, rejected = target.status(), target.honest.engine.anchor.position.round, target.rejected
+    before, rounds, rejected = target.status(), target.honest.engine.replica.position.round, target.rejected
     fuzz_stream(target)
     assert target.resident_bytes() - target.memory[0] < MAX_MEMORY_GROWTH_BYTES
     after = target.status()
     assert after.phase == "running"
-    assert after.round == target.honest.engine.anchor.position.round
+    assert after.round == target.honest.engine.replica.position.round
     assert after.round - rounds >= NUM_CLIENTS
     assert target.honest.engine.contribution_log.included == after.round
     # The test must not pass by doing nothing.

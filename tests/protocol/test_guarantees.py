@@ -204,7 +204,7 @@ def disable_final_round(patch: Patch) -> None:
 
 def disable_delay_correction(patch: Patch) -> None:
     """Make merges discard the overlap steps."""
-    patch.setattr(LoscarSgd, "merge", lambda self, a: merge(MergeKind.OVERWRITE, a.anchor, a.new_anchor, a.sent))
+    patch.setattr(LoscarSgd, "merge", lambda self, a: merge(MergeKind.OVERWRITE, a.replica, a.new_replica, a.sent))
 
 
 MECHANISMS: dict[Callable[[int], None], Callable[[Patch], object]] = {

@@ -121,7 +121,7 @@ def evict(cluster: Cluster, worker: SimWorker, last: int) -> None:
 def reconnect_and_catch_up(cluster: Cluster, worker: SimWorker) -> None:
     cluster.connect(worker)
     goal = current_round(cluster)
-    while worker.engine.anchor.position.round < goal:
+    while worker.engine.replica.position.round < goal:
         cluster.deliver_up(worker)
         cluster.deliver_down(worker)
     worker.merge()
@@ -133,7 +133,7 @@ def disconnect_after_contributing(cluster: Cluster, *, arrived: bool) -> tuple[S
     cluster.run(
         until=lambda: current_round(cluster) >= 3 and worker.engine.contribution_log.outstanding == 0 and worker.open
     )
-    round_ = worker.engine.anchor.position.round + 1
+    round_ = worker.engine.replica.position.round + 1
     while not worker.engine.contribution_log.outstanding:
         cluster.train(worker)
     if arrived:
@@ -157,7 +157,7 @@ def test_evicted_worker_with_an_unknown_outcome_resets_to_the_global_model() -> 
     worker, round_ = disconnect_after_contributing(cluster, arrived=True)
     evict(cluster, worker, round_ + 1)
     reconnect_and_catch_up(cluster, worker)
-    np.testing.assert_array_equal(worker.live, worker.engine.anchor.vector)
+    np.testing.assert_array_equal(worker.live, worker.engine.replica.vector)
     log = worker.engine.contribution_log
     assert log.outstanding == 0
     assert log.sent == log.included + log.deferred
@@ -169,11 +169,11 @@ def test_worker_with_a_known_outcome_keeps_its_progress(arrived: bool) -> None:
     worker, round_ = disconnect_after_contributing(cluster, arrived=arrived)
     if not arrived:
         evict(cluster, worker, round_ - 1)  # Only entries of earlier rounds were evicted.
-    unsent, included = worker.live - worker.engine.anchor.vector, worker.engine.contribution_log.included
+    unsent, included = worker.live - worker.engine.replica.vector, worker.engine.contribution_log.included
     sent = worker.engine.contribution_log.records[round_].sent.copy()
     reconnect_and_catch_up(cluster, worker)
     expected = unsent - sent if arrived else unsent
-    np.testing.assert_allclose(worker.live - worker.engine.anchor.vector, expected, rtol=1e-4, atol=1e-5)
+    np.testing.assert_allclose(worker.live - worker.engine.replica.vector, expected, rtol=1e-4, atol=1e-5)
     assert worker.engine.contribution_log.included - included == int(arrived)
 
 
@@ -184,13 +184,13 @@ def test_evicted_worker_does_not_resend_a_confirmed_contribution() -> None:
     cluster.run(
         until=lambda: current_round(cluster) >= 3 and not worker.engine.contribution_log.outstanding and worker.open
     )
-    last = worker.engine.anchor.inclusion.entry_for(worker.engine.membership.incarnation).round
+    last = worker.engine.replica.inclusion.entry_for(worker.engine.membership.incarnation).round
     assert last in worker.engine.contribution_log.records, (
         "the record must be kept, because the round may still be undone"
     )
     cluster.cut(worker)
     cluster.run(until=lambda: current_round(cluster) >= last + 4)
     evict(cluster, worker, last)
-    unsent = worker.live - worker.engine.anchor.vector
+    unsent = worker.live - worker.engine.replica.vector
     reconnect_and_catch_up(cluster, worker)
-    np.testing.assert_allclose(worker.live - worker.engine.anchor.vector, unsent, rtol=1e-4, atol=1e-5)
+    np.testing.assert_allclose(worker.live - worker.engine.replica.vector, unsent, rtol=1e-4, atol=1e-5)

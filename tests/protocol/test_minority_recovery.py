@@ -67,7 +67,7 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
     run.run(until=lambda: all(w.merged_round >= 5 for w in run.workers))
     alone, *others = run.workers
     alone.link = 0.0
-    run.run(until=lambda: all(w.engine.anchor.position > alone.engine.anchor.position for w in others))
+    run.run(until=lambda: all(w.engine.replica.position > alone.engine.replica.position for w in others))
     run.kill_server()
     run.start_server()
     alone.link = 1.0
@@ -76,7 +76,7 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
         run.tick(seconds)
         run.drain(alone)
     assert run.machine.terms.current == 2
-    while alone.engine.anchor.position.round < rounds:
+    while alone.engine.replica.position.round < rounds:
         for act in (run.deliver_up, run.deliver_down, run.train, run.run_io_callbacks):
             act(alone)
         run.pass_time(0.001)
@@ -97,7 +97,7 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
     assert alone.engine.contribution_log.deferred >= rounds - 7
     alone.merge()
     np.testing.assert_allclose(accounted_progress(run, *lives), sum(w.progress for w in lives), atol=1e-2)
-    assert float(np.abs(alone.live - alone.engine.anchor.vector).max()) > 1.0
+    assert float(np.abs(alone.live - alone.engine.replica.vector).max()) > 1.0
 
 
 def test_stopped_run_finishes_after_the_only_holder_of_a_replica_has_left() -> None:

@@ -20,7 +20,7 @@ def test_worker_does_not_report_the_checksum_of_a_partly_overwritten_model() -> 
     run = make_cluster(2, sizes=TransferSizes(snapshot_chunk_size=20, max_snapshot_growth=1), density=0.2)
     other = run.workers[1]
     other.live = other.live + 1
-    other.engine.anchor = type(other.engine.anchor).initial(other.live.copy(), other.buffers)
+    other.engine.replica = type(other.engine.replica).initial(other.live.copy(), other.buffers)
     initial_checksum = other.engine.make_hello().vector_checksum
     run.connect_all()
     run.run(
@@ -55,7 +55,7 @@ def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
         new.hello(peer, **report)
     donor = next(peer for peer in (1, 2, 3) if new.last(peer, SnapshotRequest))
     new.send(donor, replace(header, **forged))
-    new.send(donor, SnapshotChunk(SnapshotKind.ANCHOR, 0, 100, state.vector.tobytes()))
+    new.send(donor, SnapshotChunk(SnapshotKind.REPLICA, 0, 100, state.vector.tobytes()))
     new.ready(1, 2, 3)
     new.tick(new.now + 10)
     assert not new.closed

@@ -60,22 +60,22 @@ class AbsentWorker:
     def assert_in_sync(self) -> None:
         replica = self.server.machine.replica
         assert replica is not None
-        assert self.engine.anchor.position == replica.position
-        assert self.engine.anchor.vector.tobytes() == replica.vector.tobytes()
+        assert self.engine.replica.position == replica.position
+        assert self.engine.replica.vector.tobytes() == replica.vector.tobytes()
 
 
 @pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP])
 @pytest.mark.parametrize("num_missed", [1, SWEEP_LENGTH - 1])
 def test_missed_rounds_cost_only_their_aggregates(num_missed: int, selection: SelectionKind) -> None:
     worker = AbsentWorker(num_missed, selection)
-    old = worker.engine.anchor.vector.copy()
+    old = worker.engine.replica.vector.copy()
     messages = worker.reconnect()
     num_bytes = sum(len(getattr(message, "values", b"")) for message in messages)
     assert num_bytes < 0.6 * num_missed * SIZE / SWEEP_LENGTH  # Half a byte for each missed value, and the scales.
     [update] = [effect for effect in worker.receive(messages) if isinstance(effect, CatchUpUpdate)]
     worker.assert_in_sync()
-    np.testing.assert_array_equal(update.anchor, old[update.indices])
-    np.testing.assert_array_equal(update.new_anchor, worker.engine.anchor.vector[update.indices])
+    np.testing.assert_array_equal(update.replica, old[update.indices])
+    np.testing.assert_array_equal(update.new_replica, worker.engine.replica.vector[update.indices])
     worker.run_rounds(2)
     worker.receive(worker.server.sent.pop(worker.peer))
     worker.assert_in_sync()
@@ -87,13 +87,13 @@ def test_absence_longer_than_the_log_requires_a_full_snapshot() -> None:
     assert not catch_up.replay
 
 
-def test_interrupted_replay_leaves_the_anchor_intact() -> None:
+def test_interrupted_replay_leaves_the_replica_intact() -> None:
     worker = AbsentWorker(4)
-    old = worker.engine.anchor.vector.copy()
+    old = worker.engine.replica.vector.copy()
     messages = worker.reconnect()
     last = max(index for index, message in enumerate(messages) if isinstance(message, AggregateChunk))
     worker.receive(messages[:last])
-    np.testing.assert_array_equal(worker.engine.anchor.vector, old)
+    np.testing.assert_array_equal(worker.engine.replica.vector, old)
     worker.server.drop(worker.peer)
     worker.run_rounds(1)
     worker.receive(worker.reconnect())

@@ -27,7 +27,7 @@ def one_round(run: Cluster) -> None:
 
 
 def corrupt(worker: SimWorker) -> None:
-    worker.engine.anchor.vector += np.float32(0.5)
+    worker.engine.replica.vector += np.float32(0.5)
 
 
 def start_cluster() -> tuple[Cluster, SimWorker]:
@@ -43,15 +43,15 @@ def test_diverged_replica_is_resynchronized() -> None:
     corrupt(victim)
     one_round(run)
     assert run.machine.replica is not None
-    assert victim.engine.anchor.vector.tobytes() == run.machine.replica.vector.tobytes()
-    assert victim.engine.anchor.digest == run.machine.replica.digest
+    assert victim.engine.replica.vector.tobytes() == run.machine.replica.vector.tobytes()
+    assert victim.engine.replica.digest == run.machine.replica.digest
     for _ in range(3):
         one_round(run)
-    assert victim.engine.anchor.position == run.machine.replica.position
+    assert victim.engine.replica.position == run.machine.replica.position
     corrupt(victim)  # A second divergence is tolerated if it does not follow immediately.
     one_round(run)
     one_round(run)
-    assert victim.engine.anchor.vector.tobytes() == run.machine.replica.vector.tobytes()
+    assert victim.engine.replica.vector.tobytes() == run.machine.replica.vector.tobytes()
 
 
 def test_rounds_continue_while_a_member_is_resynchronized() -> None:
@@ -99,7 +99,7 @@ def test_interrupted_resync_is_repeated_on_the_next_stream(when: str) -> None:
     for _ in range(3):
         one_round(run)
     assert run.machine.replica is not None
-    assert victim.engine.anchor.vector.tobytes() == run.machine.replica.vector.tobytes()
+    assert victim.engine.replica.vector.tobytes() == run.machine.replica.vector.tobytes()
 
 
 def test_contribution_log_survives_a_resync() -> None:
@@ -107,10 +107,10 @@ def test_contribution_log_survives_a_resync() -> None:
     run.connect_all()
     run.run(until=lambda: run.workers[0].merged_round >= 2)
     victim = run.workers[0]
-    victim.engine.anchor.digest ^= 1  # Only the digest is wrong, so the checks of the values still apply.
+    victim.engine.replica.digest ^= 1  # Only the digest is wrong, so the checks of the values still apply.
     check, run.check_worker = run.check_worker, lambda worker: None  # type: ignore[method-assign]
     run.run(until=lambda: any(isinstance(e, fx.LogLine) and "diverged" in e.text for e in run.events))
-    run.run(until=lambda: victim.engine.anchor.digest == run.machine.replica.digest)  # type: ignore[union-attr]
+    run.run(until=lambda: victim.engine.replica.digest == run.machine.replica.digest)  # type: ignore[union-attr]
     run.check_worker = check  # type: ignore[method-assign]
     run.run()
     run.check_end()

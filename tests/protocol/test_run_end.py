@@ -197,11 +197,11 @@ def test_long_pause_does_not_create_spurious_progress() -> None:
                 run.train(worker)
 
     train(20, busy, paused)
-    before = paused.engine.anchor.vector.copy()
+    before = paused.engine.replica.vector.copy()
     train(800, busy)
     paused.merge()
-    anchor = paused.engine.anchor.vector
-    assert np.abs(paused.live - anchor).max() < 0.005 * (anchor - before).min()
+    replica = paused.engine.replica.vector
+    assert np.abs(paused.live - replica).max() < 0.005 * (replica - before).min()
 
 
 def finish_run(policy: str, num_sweeps: int, final_round: FinalRound = FinalRound.DENSE) -> ScriptedServer:

@@ -177,7 +177,7 @@ def worker() -> SimWorker:
     cluster.run(
         until=lambda: (
             reached_round(cluster, 5)
-            and first.engine.contribution_log.in_flight_record(first.engine.anchor.position.round + 1)
+            and first.engine.contribution_log.in_flight_record(first.engine.replica.position.round + 1)
         )
     )
     return first
@@ -234,7 +234,7 @@ def test_worker_checkpoint_of_another_model_or_format_is_rejected(worker: SimWor
     with pytest.raises(ModelMismatchError):
         import_worker(other, decode_worker_state(arrays))
     with pytest.raises(MalformedMessageError, match="has no 'state' array"):
-        decode_worker_state({"anchor": arrays["vector"]})
+        decode_worker_state({"replica": arrays["vector"]})
 
 
 # --- Resuming -----------------------------------------------------------------------------------------------
@@ -282,7 +282,7 @@ def test_worker_saved_at_shutdown_loses_nothing_and_counts_nothing_twice(seed: i
     successor = resume_worker(cluster, dead, saved)
     cluster.run(
         until=lambda: (
-            successor.stopped or successor.engine.anchor.position.round >= dead.engine.anchor.position.round + 6
+            successor.stopped or successor.engine.replica.position.round >= dead.engine.replica.position.round + 6
         )
     )
     np.testing.assert_allclose(accounted_progress(cluster, dead, successor), steps + successor.progress, atol=1e-2)
@@ -333,7 +333,7 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
     cluster.expected_errors = (SupersededError,)  # The dead worker's hello may arrive after its successor has joined.
     incarnations = [cluster.workers[0]]
     for _ in range(3):
-        cluster.run(until=lambda: reached_round(cluster, cluster.workers[0].engine.anchor.position.round + 1))
+        cluster.run(until=lambda: reached_round(cluster, cluster.workers[0].engine.replica.position.round + 1))
         dead = incarnations[-1]
         while not dead.session.has_joined or dead.posted or dead.engine.membership.predecessor_may_be_active:
             cluster.step()
@@ -350,8 +350,8 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
         if len(incarnations) + 1 == len(cluster.workers) and rng.random() < 0.3:
             restart_server(cluster)  # With other workers further ahead, recovery would be ambiguous.
         incarnations.append(successor)
-        goal = dead.engine.anchor.position.round + rng.randrange(2, 6)
-        cluster.run(until=lambda h=successor, g=goal: h.stopped or h.engine.anchor.position.round >= g)
+        goal = dead.engine.replica.position.round + rng.randrange(2, 6)
+        cluster.run(until=lambda h=successor, g=goal: h.stopped or h.engine.replica.position.round >= g)
         if successor.stopped:
             break
         # A step adds 1, which is far more than the rounding error of float32 and bfloat16.
@@ -378,7 +378,7 @@ def test_resumed_worker_skips_the_open_round_that_its_predecessor_contributed_to
     cluster.drain(successor)
     assert successor.error is None
     assert successor.open is None, "the predecessor has already contributed to this round"
-    cluster.run(until=lambda: successor.engine.anchor.position.round >= 6)
+    cluster.run(until=lambda: successor.engine.replica.position.round >= 6)
     assert successor.engine.contribution_log.included >= 1
     assert (
         accounted_progress(cluster, dead, successor)
@@ -393,14 +393,14 @@ def test_contribution_included_in_a_term_after_the_checkpoint_is_not_counted_twi
     cluster = cluster_of(1, cls=CountingCluster, final_round=FinalRound.NONE)
     dead = cluster.workers[0]
     cluster.run(until=lambda: reached_round(cluster, 3) and dead.engine.contribution_log.outstanding)
-    round_ = dead.engine.anchor.position.round + 1
+    round_ = dead.engine.replica.position.round + 1
     saved, at_save, progress_at_save = save_worker(dead), accounted_progress(cluster, dead), dead.progress.copy()
     restart_server(cluster)
-    cluster.run(until=lambda: dead.engine.anchor.position.round == round_)
-    assert dead.engine.anchor.inclusion.entry_for(dead.engine.membership.incarnation).round == round_
+    cluster.run(until=lambda: dead.engine.replica.position.round == round_)
+    assert dead.engine.replica.inclusion.entry_for(dead.engine.membership.incarnation).round == round_
     upper_bound = at_save + (dead.progress - progress_at_save)
     successor = resume_worker(cluster, dead, saved)
-    cluster.run(until=lambda: successor.engine.anchor.position.round >= round_ + 5)
+    cluster.run(until=lambda: successor.engine.replica.position.round >= round_ + 5)
     assert (accounted_progress(cluster, dead, successor) <= upper_bound + successor.progress + 0.5).all()
 
 
@@ -410,14 +410,14 @@ def test_run_is_recovered_from_the_checkpoint_of_its_only_worker() -> None:
     dead = cluster.workers[0]
     cluster.run(until=lambda: reached_round(cluster, 4) and not dead.posted)
     saved, at_save = save_worker(dead), accounted_progress(cluster, dead)
-    position = dead.engine.anchor.position
+    position = dead.engine.replica.position
     cluster.run(until=lambda: reached_round(cluster, 7))
     cluster.kill_server()
     cluster.start_server()
     successor = resume_worker(cluster, dead, saved)
     cluster.run(until=lambda: successor.finished)
-    assert successor.engine.anchor.term_history.term_of(position.round) == position.term
-    assert successor.engine.anchor.position.term == position.term + 1
+    assert successor.engine.replica.term_history.term_of(position.round) == position.term
+    assert successor.engine.replica.position.term == position.term + 1
     np.testing.assert_allclose(accounted_progress(cluster, dead, successor), at_save + successor.progress, atol=1e-2)
 
 
@@ -435,5 +435,5 @@ def test_resuming_repeatedly_from_one_checkpoint_counts_nothing_twice(seed: int)
         state = cluster.machine.replica
         assert state is not None
         goal = state.position.round + rng.randrange(1, 6)
-        cluster.run(until=lambda: incarnations[-1].engine.anchor.position.round >= goal)  # noqa: B023
+        cluster.run(until=lambda: incarnations[-1].engine.replica.position.round >= goal)  # noqa: B023
     assert (accounted_progress(cluster, *incarnations) <= sum(w.progress for w in incarnations) + 0.5).all()

@@ -234,7 +234,7 @@ def test_term_of_another_run_is_ignored() -> None:
 def test_worker_with_a_committed_round_does_not_join_another_run() -> None:
     run = Cluster(2, RunConfig(seed=5))
     run.connect_all()
-    run.run(until=lambda: all(w.engine.anchor.position.round > 0 for w in run.workers))
+    run.run(until=lambda: all(w.engine.replica.position.round > 0 for w in run.workers))
     run.kill_server()
     run.run_id = b"another run's id"
     run.start_server()
@@ -261,10 +261,10 @@ def test_stop_before_the_start_notifies_all_workers() -> None:
     assert open_round.plan.kind is RoundKind.END
 
 
-@pytest.mark.parametrize("kind", [SnapshotKind.INITIAL_MODEL, SnapshotKind.ANCHOR])
+@pytest.mark.parametrize("kind", [SnapshotKind.INITIAL_MODEL, SnapshotKind.REPLICA])
 def test_donor_that_stalls_is_replaced(kind: SnapshotKind) -> None:
     """A donor has one worker timeout per chunk. After it reconnects, the other workers are asked first."""
-    report = replica_report(server_after_rounds(3, 1, 2, 3, value=1.0)) if kind is SnapshotKind.ANCHOR else {}
+    report = replica_report(server_after_rounds(3, 1, 2, 3, value=1.0)) if kind is SnapshotKind.REPLICA else {}
     server = ScriptedServer(
         limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=TransferSizes(snapshot_chunk_size=2)
     )

@@ -31,12 +31,12 @@ def test_rounds_continue_without_a_straggler_and_lose_nothing() -> None:
     run = SlowLink(aggregation=Aggregation.MEAN)
     initial = run.workers[0].live.copy()
     run.run_until_straggler()
-    rounds, straggler_round = run.replica.position.round, run.slow_worker.engine.anchor.position.round
+    rounds, straggler_round = run.replica.position.round, run.slow_worker.engine.replica.position.round
     for _ in range(10):
         run.run_for(2 * SLOW_S)
         np.testing.assert_allclose(run.model_plus_residual, initial + run.contributed_mean, atol=1e-3)
     assert run.replica.position.round > rounds + 10 * SLOW_S / FAST_S / 4
-    assert run.slow_worker.engine.anchor.position.round > straggler_round + 5
+    assert run.slow_worker.engine.replica.position.round > straggler_round + 5
     assert run.slow_worker.engine.contribution_log.included > 5
 
 
@@ -160,7 +160,7 @@ def test_straggler_gets_the_final_state_and_the_server_detects_that(final: Final
             break
     assert run.machine.all_workers_synced
     if final is FinalRound.DENSE:
-        assert run.slow_worker.engine.anchor.vector.tobytes() == run.replica.vector.tobytes()
+        assert run.slow_worker.engine.replica.vector.tobytes() == run.replica.vector.tobytes()
     run.run_until_finished()
     assert (run.slow_worker.live.tobytes() == run.replica.vector.tobytes()) is (final is FinalRound.DENSE)
 
@@ -329,7 +329,7 @@ def test_straggler_is_promoted_when_all_other_workers_are_gone() -> None:
     assert run.replica.position.round > rounds
     run.exchange(run.slow_worker)
     # The asynchronous updates must precede the worker's next synchronous round, so that a new server can infer them.
-    assert run.slow_worker.engine.anchor.inclusion.entries() == run.replica.inclusion.entries()
+    assert run.slow_worker.engine.replica.inclusion.entries() == run.replica.inclusion.entries()
     run.stop()
     run.run_for(20)
     assert run.slow_worker.live.tobytes() == run.replica.vector.tobytes()

@@ -60,7 +60,7 @@ def test_final_rounds_cover_the_entire_model(
     assert np.concatenate([p.indices(0, 40) for p in plans[6:]]).size == 40
     assert [w.steps for w in run.workers] == steps
     assert len({w.live.tobytes() for w in run.workers}) == 1
-    np.testing.assert_array_equal(run.workers[0].live, run.workers[0].engine.anchor.vector)
+    np.testing.assert_array_equal(run.workers[0].live, run.workers[0].engine.replica.vector)
     if rounds == 1 and wire_dtype is WireDtype.FLOAT32:  # Only float32 rounds leave no residual.
         np.testing.assert_allclose(run.workers[0].live, mean, atol=1e-5)
 

@@ -372,7 +372,7 @@ BAD_AGGREGATES: dict[str, Callable[[AggregateChunk], AggregateChunk]] = {
 def test_worker_rejects_an_invalid_aggregate(case: str) -> None:
     first = contribute_to_first_round(cluster_of(2))
     assert first.stream is not None
-    before = first.engine.anchor.vector.copy()
+    before = first.engine.replica.vector.copy()
     for message in first.stream.down:
         if isinstance(message, AggregateChunk) and message.total > 1:
             with pytest.raises((MalformedMessageError, NonFiniteError)):
@@ -381,7 +381,7 @@ def test_worker_rejects_an_invalid_aggregate(case: str) -> None:
         first.engine.on_message(message)
     else:
         raise AssertionError("no aggregate chunk had more than one value")
-    assert first.engine.anchor.vector.tobytes() == before.tobytes()
+    assert first.engine.replica.vector.tobytes() == before.tobytes()
 
 
 def test_worker_rejects_an_aggregate_that_falsely_claims_to_include_it() -> None:
@@ -391,7 +391,7 @@ def test_worker_rejects_an_aggregate_that_falsely_claims_to_include_it() -> None
     second = run.workers[1].engine.contribution_log.records[1]
     [commit] = [m for m in first.stream.down if isinstance(m, Commit)]
     # Make the digest match, as it would if the server had committed this aggregate.
-    first.engine.anchor.next_digest = lambda *_: commit.digest  # type: ignore[method-assign]
+    first.engine.replica.next_digest = lambda *_: commit.digest  # type: ignore[method-assign]
     for message in first.stream.down:
         if isinstance(message, AggregateChunk):
             # Replace the aggregate with the other worker's contribution.
@@ -403,7 +403,7 @@ def test_worker_rejects_an_aggregate_that_falsely_claims_to_include_it() -> None
             first.engine.on_message(message)
     with pytest.raises(MalformedMessageError, match="is marked as including this worker's contribution"):
         first.engine.on_message(commit)
-    assert first.engine.anchor.position.round == 0
+    assert first.engine.replica.position.round == 0
 
 
 @pytest.mark.parametrize("kind", list(MergeKind))
@@ -411,11 +411,11 @@ def test_merge_covers_the_union_of_all_selections(kind: MergeKind) -> None:
     """On the union, the delay-corrected merge keeps this worker's unsent progress, and overwriting discards it."""
     run = cluster_of(2, merge=kind)
     first = contribute_to_first_round(run)
-    progress = first.live - first.engine.anchor.vector
+    progress = first.live - first.engine.replica.vector
     records = [w.engine.contribution_log.records[1] for w in run.workers]
     assert first.stream is not None
     effects = [effect for message in first.stream.down for effect in first.engine.on_message(message)]
-    [update] = [replace(e, new_anchor=e.new_anchor.copy()) for e in effects if isinstance(e, AggregateUpdate)]
+    [update] = [replace(e, new_replica=e.new_replica.copy()) for e in effects if isinstance(e, AggregateUpdate)]
     first.session.communicator.deliver_to_training_thread(effects)
     union = np.union1d(records[0].indices, records[1].indices)
     assert update.indices is not None
@@ -428,11 +428,11 @@ def test_merge_covers_the_union_of_all_selections(kind: MergeKind) -> None:
     for record in records:
         mean[record.indices] += record.sent
     mean /= np.float32(2)
-    np.testing.assert_allclose(update.new_anchor - update.anchor, mean[union], atol=1e-6)
+    np.testing.assert_allclose(update.new_replica - update.replica, mean[union], atol=1e-6)
     expected = first.live.copy()
     first.merge()
     unsent = progress - sent if kind is MergeKind.DELAY_CORRECTED else np.zeros(D, np.float32)
-    expected[union] = update.new_anchor + unsent[union]
+    expected[union] = update.new_replica + unsent[union]
     np.testing.assert_allclose(first.live, expected, atol=1e-6)
 
 
@@ -478,7 +478,7 @@ def test_update_reports_the_coordinates_whose_progress_was_sent() -> None:
             assert isinstance(update.covered_indexer, np.ndarray)
             assert update.covered_indexer.tolist() == record.indices.tolist()
         first.merge()
-        first.live[:] = first.engine.anchor.vector
+        first.live[:] = first.engine.replica.vector
 
 
 def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
@@ -487,7 +487,7 @@ def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 2)
     run.drain(absent)
     run.cut(absent)
-    last_round = absent.engine.anchor.position.round
+    last_round = absent.engine.replica.position.round
     run.connect(absent)
     while absent.stream is not None and absent.stream.up:
         run.deliver_up(absent)
@@ -509,7 +509,7 @@ def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
 def test_worker_checkpoint_preserves_the_selected_indices() -> None:
     run = cluster_of(2, wire_dtype=WireDtype.INT8)
     first = run.workers[0]
-    run.run(until=lambda: first.engine.anchor.position.round >= 2 and bool(first.engine.contribution_log.outstanding))
+    run.run(until=lambda: first.engine.replica.position.round >= 2 and bool(first.engine.contribution_log.outstanding))
     arrays = encode_worker_state(export_worker(first.engine))
     ours, theirs = (
         first.engine.contribution_log.all_records(),
@@ -539,7 +539,7 @@ def test_checkpoint_with_an_inconsistent_contribution_is_rejected(
 ) -> None:
     run = cluster_of(1)
     first = run.workers[0]
-    run.run(until=lambda: first.engine.anchor.position.round >= 1 and bool(first.engine.contribution_log.outstanding))
+    run.run(until=lambda: first.engine.replica.position.round >= 1 and bool(first.engine.contribution_log.outstanding))
     record = first.engine.contribution_log.all_records()[0]
     record.messages = tuple(corrupt(list(record.messages)))
     with pytest.raises(MalformedMessageError):

@@ -29,7 +29,9 @@ def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return:
     server.hello(19, "w9", **fresh_report)
     server.hello(3 - first_to_return, **report)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
-    donors = [peer for peer in (1, 2, 19) if server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)]
+    donors = [
+        peer for peer in (1, 2, 19) if server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA)
+    ]
     assert donors in ([1], [2])
 
 
@@ -41,7 +43,7 @@ def test_unconfirmed_run_is_recovered_if_the_original_worker_leaves_again() -> N
     server.drop(1)
     server.hello(19, "w9", **fresh_report)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
-    assert server.last(19, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
+    assert server.last(19, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA)
 
 
 def test_workers_lost_from_the_unconfirmed_run_do_not_delay_the_recovery() -> None:
@@ -51,7 +53,7 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_delay_the_recovery() -> No
     )
     run = Cluster(3, RunConfig(density=1.0, local_steps=1), limits=limits, with_oracle=False)
     run.connect_all()
-    run.run(until=lambda: all(w.engine.anchor.position.round >= 5 for w in run.workers))
+    run.run(until=lambda: all(w.engine.replica.position.round >= 5 for w in run.workers))
     run.kill_server()
     run.start_server()
     old, run.workers = run.workers, []
@@ -94,4 +96,4 @@ def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
         restarted.hello(peer, **report[round_])
         assert restarted.machine.phase is ServerPhase.RECOVERING
     restarted.hello(3, **report[5])
-    assert any(restarted.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))
+    assert any(restarted.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA) for peer in (1, 2, 3))

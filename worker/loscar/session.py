@@ -625,7 +625,7 @@ class Session:
         model. It does not include the optimizer's state or the position in the data.
 
         Returns:
-            The worker's identity, its local model, its copy of the global model and its recently sent updates. The
+            The worker's identity, its local model, its replica and its recently sent updates. The
             dictionary contains only tensors, numbers and strings, so `torch.load(weights_only=True)` accepts it. With
             several ranks, all must call this method, and all but rank 0 receive an empty dictionary.
 

@@ -1,7 +1,7 @@
 """Measures the cost of a round with many synthetic workers on one server.
 
 A synthetic worker has a real protocol state machine and connection, but no model. All workers share one all-zero
-copy of the global model, send zeros at full size, and verify every average and checksum. Several hundred workers fit
+replica, send zeros at full size, and verify every average and checksum. Several hundred workers fit
 into one process. The test measures the time from the opening of a round to its commit as each worker sees it, and,
 if psutil is installed, the server's CPU time and memory. It does not need PyTorch.
 """
@@ -33,8 +33,8 @@ from loscar_core.protocol.buckets import chunk_ranges, make_buckets
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.model_layout import Layout, TensorSpec
-from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
+from loscar_core.worker.replica import WorkerReplica
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.loadtest.measurement_window import LoadTestCounters, MeasurementWindow
 from loscar_lab.loadtest.options import LoadTestOptions
@@ -92,7 +92,7 @@ class SyntheticWorker:
         layout = Layout((TensorSpec("w", (options.num_parameters,), "float32"),), ())
         name = f"load-{os.getpid()}-{index}"
         self._engine = WorkerStateMachine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS)
-        self._engine.anchor = Anchor(test.zeros, NO_BUFFERS, digest=test.digest)
+        self._engine.replica = WorkerReplica(test.zeros, NO_BUFFERS, digest=test.digest)
         self._open_round = 0
         self._opened_s = 0.0
         self._connection: Connection | None = None
@@ -127,7 +127,7 @@ class SyntheticWorker:
                 self._opened_s = time.perf_counter()
                 if not effect.contributed:
                     self._pending_contribution = asyncio.get_running_loop().call_soon(self._contribute, effect)
-            case AggregateUpdate(new_anchor=aggregate) if aggregate.any():
+            case AggregateUpdate(new_replica=aggregate) if aggregate.any():
                 raise WorkerFailedError("another worker trains in this run: a load test needs its own run")
             case AggregateUpdate(plan=plan):
                 if plan.round == self._open_round:

@@ -219,7 +219,7 @@ class RunEstimate:
     def memory(self) -> PeakMemory:
         """Estimate the peak memory in bytes of a worker and of the server, excluding model, optimizer and libraries.
 
-        A worker holds a copy of the global model, the indices, values and payloads of a few rounds, and the averages
+        A worker holds a replica, the indices, values and payloads of a few rounds, and the averages
         that arrive during one step. The server holds the global model, a copy for downloads, and all updates of a
         round. Depending on the model's size, a worker also holds the sum of its unconfirmed updates, and the server
         holds the error-feedback residual and a copy of the model for each straggler.

@@ -216,7 +216,7 @@ class RoundAccumulator:
     """Accumulates the contributions to one round in which all workers select the same coordinates.
 
     Args:
-        replica: The server's copy of the global model. Only `commit` changes it and the residual.
+        replica: The server's replica. Only `commit` changes it and the residual.
         residual: The server's error-feedback residual, float32 of shape (num_parameters,), or None if it has none.
             It may be set later, until the first bucket closes.
         slots: Incarnation of each worker that the round is opened for, by slot.
@@ -418,7 +418,7 @@ class RoundAccumulator:
         return chunks
 
     def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
-        """Apply the round atomically to the server's copy of the global model and to its residual.
+        """Apply the round atomically to the server's replica and to its residual.
 
         All buckets must be closed.
         """

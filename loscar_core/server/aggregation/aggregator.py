@@ -1,4 +1,4 @@
-"""The base class of aggregators. An aggregator owns a copy of the global model and runs a sequence of rounds on it."""
+"""The base class of aggregators. An aggregator owns a replica and runs a sequence of rounds on it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from loscar_core.server.config import ServerLimits
 
 
 class Aggregator:
-    """Base class of the objects that run a sequence of averaging rounds on a copy of the global model.
+    """Base class of the objects that run a sequence of averaging rounds on a replica.
 
     `SyncAggregator` runs the rounds that the workers share, and `StragglerAggregator` those of one straggler.
 

@@ -65,7 +65,7 @@ MEMBER_TRANSITIONS: dict[MemberState, set[MemberState]] = {
 
 
 class ReplicationState(Enum):
-    """What the server is sending to keep a worker's copy of the global model up to date."""
+    """What the server is sending to keep a worker's replica up to date."""
 
     PAUSED = auto()
     """Nothing. The worker is sent what it has missed once its send queue is empty."""
@@ -140,7 +140,7 @@ class SnapshotTransfer:
 
 @dataclass(slots=True)
 class ReplicationProgress:
-    """Tracks how up to date a worker's copy of the global model is, like a follower's progress in Raft.
+    """Tracks how up to date a worker's replica is, like a follower's progress in Raft.
 
     Attributes:
         state: The data that is being sent.
@@ -279,7 +279,7 @@ class Member:
         last_seen_s: Server time at which its lease was last renewed.
         caller: Its address and permissions.
         state: The way in which it participates in rounds.
-        replication: How up to date its copy of the global model is, and what is queued for it.
+        replication: How up to date its replica is, and what is queued for it.
         stats: Its counters and measurements.
         straggler_aggregator: The aggregator of its asynchronous rounds; None unless it is a straggler.
         is_contributing: Whether it has contributed since it joined or last missed a round. New rounds leave out the

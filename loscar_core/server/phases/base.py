@@ -1,6 +1,6 @@
 """The server's phases, the state that they share, and the interface of a phase handler.
 
-There are two handlers: `Recovery` while the server has no copy of the global model, and `Training` once it has one.
+There are two handlers: `Recovery` while the server has no replica, and `Training` once it has one.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class ServerState:
 
     @property
     def replica(self) -> GlobalModelReplica | None:
-        """The server's copy of the global model, or None if it has none yet."""
+        """The server's replica, or None if it has none yet."""
         return None if self.handler.aggregator is None else self.handler.aggregator.replica
 
     @property
@@ -283,7 +283,7 @@ class PhaseHandler:
         return iter(())
 
     def is_straggler_replica(self, hello: Hello) -> bool:
-        """Return whether a joining worker's copy of the global model comes from asynchronous rounds of its own.
+        """Return whether a joining worker's replica comes from asynchronous rounds of its own.
 
         Such a copy differs from the other workers' copies, so the run cannot be recovered from it.
         """

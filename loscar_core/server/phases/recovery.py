@@ -1,7 +1,7 @@
 """Obtains the global model for a server that has none (rule R5 in proto/SPEC.md).
 
 A new run takes its initial model from a worker or a file. An existing run is recovered from a worker's replica (its
-copy of the global model), which `choose_recovery_source` selects, or from the server's checkpoint.
+replica), which `choose_recovery_source` selects, or from the server's checkpoint.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Recovery(PhaseHandler):
             self.server.layout = None  # No remaining worker has this model.
 
     def _holders(self) -> list[ReplicaReport]:
-        """Return the reports of the connected workers whose copy of the global model includes a committed round."""
+        """Return the reports of the connected workers whose replica includes a committed round."""
         return [report for report in self._reports.values() if report.position.round > 0]
 
     @property
@@ -195,7 +195,7 @@ class Recovery(PhaseHandler):
         return self._since_s + self.limits.recovery_timeout_s
 
     def _recover(self) -> Training | None:
-        """Request the best copy of the global model from its worker, resume from the checkpoint, or keep waiting.
+        """Request the best replica from its worker, resume from the checkpoint, or keep waiting.
 
         Returns:
             The handler of the training phase if the run resumes from the checkpoint, and otherwise None.
@@ -218,7 +218,7 @@ class Recovery(PhaseHandler):
         if choice is not None and (saved is None or not saved.replica.descends_from(choice.position, choice.digest)):
             majority = "" if choice.has_majority else ", which is not a majority"
             self.server.log(f"recovering {choice.position}, confirmed by {choice.confirmations} workers{majority}")
-            self._request_snapshot(self.members.by_peer[choice.peer], SnapshotKind.ANCHOR)
+            self._request_snapshot(self.members.by_peer[choice.peer], SnapshotKind.REPLICA)
             return None
         # If no worker reports a replica, use the checkpoint once all workers have joined.
         all_joined = not self._holders() and (num_workers >= min_workers if min_workers is not None else joins_ended)
@@ -244,7 +244,7 @@ class Recovery(PhaseHandler):
             self.server.log("--init-from and --init-from-worker have no effect, since the run has begun already")
 
     def _restart_as_new_run(self) -> None:
-        """Return to waiting for a new run, because no worker with a copy of the global model has reconnected."""
+        """Return to waiting for a new run, because no worker with a replica has reconnected."""
         self.is_recovering = False
         self._reports.clear()
         self._interrupted = None

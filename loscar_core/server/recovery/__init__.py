@@ -1,1 +1,1 @@
-"""Chooses the worker's copy of the global model from which a restarted server recovers a run."""
+"""Chooses the worker's replica from which a restarted server recovers a run."""

@@ -1,4 +1,4 @@
-"""Chooses the replica (a worker's copy of the global model) from which a server without state recovers the run.
+"""Chooses the worker's replica from which a server without state recovers the run.
 
 Each worker reports the digests of its last committed rounds, and the checksums of its current and previous state. Once
 a majority of the last round's members has reported, the server adopts the most advanced replica that continues a state

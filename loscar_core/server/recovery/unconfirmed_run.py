@@ -72,7 +72,7 @@ class UnconfirmedRun:
         """Count a worker with a conflicting replica, and return only if the server must give up its global model.
 
         The server does so once such workers are as many as the connected `workers`. In a recovered run, only the
-        connected workers that joined with a copy of the global model count, if there are any.
+        connected workers that joined with a replica count, if there are any.
 
         Raises:
             RejectedError: If there are too few conflicting workers so far. The worker may try again.

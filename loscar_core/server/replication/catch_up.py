@@ -1,4 +1,4 @@
-"""Brings the workers' copies of the global model up to date, and streams the aggregates of new rounds to them.
+"""Brings the workers' replicas up to date, and streams the aggregates of new rounds to them.
 
 Both sides derive the coordinates of the missed rounds from their plans, and the server sends the current values of
 the global model at those coordinates. Sending values instead of missed aggregates needs no state per absent worker.

@@ -54,7 +54,7 @@ class IncomingWorkerSnapshot:
         sizes = hello.layout.num_parameters, hello.layout.buffer_size
         if sizes != (first.layout.num_parameters, first.layout.buffer_size):
             return False
-        if self.kind is SnapshotKind.ANCHOR and (hello.position, hello.digest) != (first.position, first.digest):
+        if self.kind is SnapshotKind.REPLICA and (hello.position, hello.digest) != (first.position, first.digest):
             return False
         return hello.vector_checksum == first.vector_checksum
 
@@ -78,11 +78,11 @@ class IncomingWorkerSnapshot:
         """Store the next chunk of the snapshot, and return whether it is complete.
 
         Raises:
-            MalformedMessageError: If the chunk is unexpected, or an anchor from one stream has the wrong checksum.
+            MalformedMessageError: If the chunk is unexpected, or a replica from one stream has the wrong checksum.
             NonFiniteError: If a parameter is NaN or infinite.
             RejectedError: If the server cannot allocate the snapshot.
         """
-        if chunk.kind is not self.kind or (self.kind is SnapshotKind.ANCHOR and self.header is None):
+        if chunk.kind is not self.kind or (self.kind is SnapshotKind.REPLICA and self.header is None):
             raise MalformedMessageError(f"unexpected {chunk.kind.name} chunk; the server requested {self.kind.name}")
         if chunk.total != self._size or chunk.offset != self.filled:
             raise MalformedMessageError(
@@ -104,7 +104,7 @@ class IncomingWorkerSnapshot:
             self.advanced_s = now
         self.filled += values.size
         self._checksum = crc32(as_bytes(values), self._checksum)
-        if self.kind is SnapshotKind.ANCHOR and not self._requested_offset and self._has_wrong_checksum:
+        if self.kind is SnapshotKind.REPLICA and not self._requested_offset and self._has_wrong_checksum:
             raise MalformedMessageError("the snapshot does not match the checksum that the worker reported")
         return self.is_complete
 
@@ -132,7 +132,7 @@ class IncomingWorkerSnapshot:
         return math.inf if self.is_complete else deadline_s
 
     def to_replica(self) -> GlobalModelReplica:
-        """Return the completely received model as the server's copy of the global model."""
+        """Return the completely received model as the server's replica."""
         assert self._values is not None
         vector = self._values[: self._num_parameters]
         buffers = self._values[self._num_parameters :].copy()

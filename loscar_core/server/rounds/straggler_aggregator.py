@@ -119,7 +119,7 @@ def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Se
 
 
 class StragglerAggregator(Aggregator):
-    """Runs the asynchronous rounds of one straggler, and mirrors that worker's copy of the global model.
+    """Runs the asynchronous rounds of one straggler, and mirrors that worker's replica.
 
     Args:
         member: The straggler. It holds the current global model or is about to receive it.

@@ -51,7 +51,7 @@ class _ArrayCopy(NamedTuple):
 
 
 class SyncAggregator(Aggregator):
-    """The server's copy of the global model and the synchronous rounds that update it.
+    """The server's replica and the synchronous rounds that update it.
 
     Args:
         replica: The global model to start from. It is updated in place.

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "07de008b9fc4c17d1c5a19576fea7ded3f982408a2d8a6a9c47a446b04469d71"
+SHA256 = "a8f0e3e45f50c2818edb009485c7e0880ec87199a8c26a9138b883c60a7e2dd6"

@@ -19,7 +19,7 @@ class SnapshotKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     SNAPSHOT_KIND_INITIAL_MODEL: _ClassVar[SnapshotKind]
     SNAPSHOT_KIND_CATCH_UP: _ClassVar[SnapshotKind]
-    SNAPSHOT_KIND_ANCHOR: _ClassVar[SnapshotKind]
+    SNAPSHOT_KIND_REPLICA: _ClassVar[SnapshotKind]
 ROUND_KIND_TRAIN: RoundKind
 ROUND_KIND_FINAL: RoundKind
 ROUND_KIND_END: RoundKind
@@ -27,7 +27,7 @@ ROUND_KIND_ASYNC: RoundKind
 ROUND_KIND_ASYNC_FINAL: RoundKind
 SNAPSHOT_KIND_INITIAL_MODEL: SnapshotKind
 SNAPSHOT_KIND_CATCH_UP: SnapshotKind
-SNAPSHOT_KIND_ANCHOR: SnapshotKind
+SNAPSHOT_KIND_REPLICA: SnapshotKind
 
 class WorkerMessage(_message.Message):
     __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "all_reduce", "receipt")

@@ -59,13 +59,13 @@ class FinalRecord:
     Attributes:
         values: Contents of the worker's JSON file.
         live: Parameters of the local model.
-        anchor: The worker's replica of the global model.
+        replica: The worker's replica of the global model.
         learned: Sum of the worker's optimizer steps.
     """
 
     values: dict[str, Any]
     live: Float64Array
-    anchor: Floats
+    replica: Floats
     learned: Float64Array
 
     @property
@@ -204,7 +204,7 @@ def balance(
         accountant: Holds all contributions of the run.
         content: Content of the final state.
     """
-    unsent = final_record.live - final_record.anchor.astype(np.float64)
+    unsent = final_record.live - final_record.replica.astype(np.float64)
     error = final_record.learned - unsent - content.total_of(final_record.name)
     rounded = (
         FINAL_ROUNDING.get(t.plan.wire_dtype, DEFAULT_FINAL_ROUNDING) * _largest(t)
@@ -264,7 +264,7 @@ def audit(
     first = final_records[0]
     for e in final_records:
         same = e.values["position"] == first.values["position"] and e.values["digest"] == first.values["digest"]
-        if not same or e.anchor.tobytes() != first.anchor.tobytes():
+        if not same or e.replica.tobytes() != first.replica.tobytes():
             fail(f"{e.name} holds another state than {first.name}")
     rounds = history(records.events, first.values["digest"], first.values["position"][1])
     if not rounds or rounds[0][1].plan.round != 1:
@@ -281,12 +281,12 @@ def audit(
     except AccountingError as error:
         fail(str(error))
         return result
-    if content.vector.tobytes() != first.anchor.tobytes():
+    if content.vector.tobytes() != first.replica.tobytes():
         fail("the replayed consensus is not the one that the workers hold")
     result.included = len(content.included)
     result.async_included = sum(contribution.plan.kind.is_async for contribution in content.included)
     for e in final_records:
-        if rounds[-1][1].plan.kind.ends_training and e.live.astype(np.float32).tobytes() != e.anchor.tobytes():
+        if rounds[-1][1].plan.kind.ends_training and e.live.astype(np.float32).tobytes() != e.replica.tobytes():
             fail(f"{e.name}: its model is not the run's")
         worker_balance = balance(e, contributions_of[e.name], accountant, content)
         result.balances.append(worker_balance)

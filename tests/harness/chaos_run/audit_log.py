@@ -4,7 +4,7 @@ The log sums the optimizer steps in float64 and writes each contribution to a fi
 
 - `NAME.INCARNATION.PID.sent`: per contribution, a JSON line, δ̂ (float32) and, for top-k, the coordinates (int64).
 - `NAME.json`, written on exit: the position, the digest and the contributions that count.
-- `NAME.npz`, written on exit: the local model, the anchor and the sum of the steps.
+- `NAME.npz`, written on exit: the local model, the replica and the sum of the steps.
 
 The log is part of the worker's checkpoint, so it omits what a killed process did after its last checkpoint. If that
 progress may have been sent, the resumed worker is reset to the global model. The log then restarts from zero,
@@ -112,7 +112,7 @@ class AuditLog:
         if self._file < 0:  # A resumed worker learns its name only when it joins.
             self._file_name = f"{engine.membership.name}.{engine.membership.incarnation.hex()}.{os.getpid()}.sent"
             self._file = os.open(self._directory / self._file_name, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        write_sent(self._file, record, engine.anchor.digest)
+        write_sent(self._file, record, engine.replica.digest)
         self._num_recorded += 1
 
     def before_merge(self, update: ModelUpdate) -> None:
@@ -126,9 +126,9 @@ class AuditLog:
                 self.earlier_ranges, self._first = [], self._num_recorded
             case ResetUpdate():
                 self.learned = self.live() - self._merge_offset
-            case CatchUpUpdate(indices, anchor, new_anchor, long_absence=True):
+            case CatchUpUpdate(indices, replica, new_replica, long_absence=True):
                 self.learned = self.live() - self._merge_offset
-                self.learned[slice(None) if indices is None else indices] -= new_anchor.astype(np.float64) - anchor
+                self.learned[slice(None) if indices is None else indices] -= new_replica.astype(np.float64) - replica
 
     # --- records --------------------------------------------------------------------------------------------
 
@@ -144,16 +144,18 @@ class AuditLog:
 
     def close(self, session: Session) -> None:
         """Write the worker's final JSON and NPZ files."""
-        anchor, sent = engine_of(session).anchor, engine_of(session).contribution_log.sent
+        replica, sent = engine_of(session).replica, engine_of(session).contribution_log.sent
         live = self.live()
-        anchor_vector = anchor.vector if anchor.vector.size else live.astype(np.float32)  # Equal after the final round.
-        np.savez(self._directory / f"{self._name}.npz", live=live, anchor=anchor_vector, learned=self.learned)
+        replica_vector = (
+            replica.vector if replica.vector.size else live.astype(np.float32)
+        )  # Equal after the final round.
+        np.savez(self._directory / f"{self._name}.npz", live=live, replica=replica_vector, learned=self.learned)
         values: dict[str, Any] = {
             "name": self._name,
             "finished": session.finished,
             "lives": self._all_ranges(sent),
-            "position": [anchor.position.term, anchor.position.round],
-            "digest": anchor.digest,
+            "position": [replica.position.term, replica.position.round],
+            "digest": replica.digest,
             "steps": session.steps,
             "contributions": session.status.contributions,
             "reconnects": session.status.reconnects,

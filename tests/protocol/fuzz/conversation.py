@@ -126,8 +126,8 @@ class WorkerTarget:
         if opened is None or opened.contributed or self.ended:
             return
         engine = self.engine
-        values = engine.anchor.gather(opened.plan, opened.indices, 0, opened.indices.size) + np.float32(0.25)
-        buffers = engine.anchor.buffers.copy()
+        values = engine.replica.gather(opened.plan, opened.indices, 0, opened.indices.size) + np.float32(0.25)
+        buffers = engine.replica.buffers.copy()
         try:
             self.send(engine.make_contribution(opened, values, buffers, 1, 0) or [])
         except NonFiniteError:
@@ -147,7 +147,7 @@ class WorkerTarget:
                 case we.AggregateUpdate() | we.CatchUpUpdate():
                     self.merged += 1
                     size = self.engine.layout.num_parameters if effect.indices is None else indexer_size(effect.indices)
-                    assert effect.anchor.size == effect.new_anchor.size == size
+                    assert effect.replica.size == effect.new_replica.size == size
                     assert not isinstance(effect, we.AggregateUpdate) or effect.sent is None or effect.sent.size == size
                 case _:
                     pass

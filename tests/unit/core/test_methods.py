@@ -113,18 +113,18 @@ def test_overlong_method_spec_is_rejected() -> None:
 # --- DPPF ---------------------------------------------------------------------------------------------------
 
 
-def run_round(method: Dppf, weights: Vector, drift: Vector, selection: NDArray[np.int64], anchor: Vector) -> Vector:
+def run_round(method: Dppf, weights: Vector, drift: Vector, selection: NDArray[np.int64], replica: Vector) -> Vector:
     """Return the weights after a round in which the workers sent `weights` and then moved by `drift`."""
-    average = anchor.copy()
+    average = replica.copy()
     average[selection] = weights[:, selection].mean(0)
     after = (weights + drift).copy()
     for i, local_weights in enumerate(weights):
-        sent = local_weights[selection] - anchor[selection]
-        merge_input = MergeInput(anchor[selection], average[selection], sent, fraction=selection.size / anchor.size)
+        sent = local_weights[selection] - replica[selection]
+        merge_input = MergeInput(replica[selection], average[selection], sent, fraction=selection.size / replica.size)
         merge = method.merge(merge_input)
         assert merge is not None
         after[i, selection] = merge(after[i, selection])
-    anchor[:] = average
+    replica[:] = average
     return after
 
 
@@ -137,11 +137,11 @@ def test_dppf_distance_follows_its_recursion_despite_overlap_steps(
     method = Dppf(alpha, push)
     weights = rng.normal(size=(workers, 30)).astype(np.float32)
     drift = (drift_scale * rng.normal(size=(workers, 30))).astype(np.float32)
-    anchor = rng.normal(size=30).astype(np.float32)
+    replica = rng.normal(size=30).astype(np.float32)
     mean = weights.mean(0)
     before = np.linalg.norm(weights - mean, axis=1)
-    after = run_round(method, weights, drift, np.arange(30), anchor)
-    np.testing.assert_allclose(anchor, mean, rtol=1e-5, atol=1e-6)
+    after = run_round(method, weights, drift, np.arange(30), replica)
+    np.testing.assert_allclose(replica, mean, rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(
         np.linalg.norm(after - drift - mean, axis=1), (1 - alpha) * before + push, rtol=1e-3, atol=1e-4
     )
@@ -155,24 +155,24 @@ def test_dppf_valley_width_converges_to_lambda_over_alpha(width: float, density:
     alpha, d = 0.2, 1000
     method = Dppf(alpha, width * alpha)
     weights = rng.normal(size=(4, d)).astype(np.float32)
-    anchor = np.zeros(d, np.float32)
+    replica = np.zeros(d, np.float32)
     for _ in range(int(60 / density)):
         selection = np.sort(rng.choice(d, num_coordinates_for_density(density, d), replace=False))
-        weights = run_round(method, weights, np.zeros_like(weights), selection, anchor)
+        weights = run_round(method, weights, np.zeros_like(weights), selection, replica)
     distances = np.linalg.norm(weights - weights.mean(0), axis=1)
     np.testing.assert_allclose(distances.mean(), width, rtol=0.001 if density == 1 else 0.06)
 
 
 def test_dppf_does_not_move_a_worker_that_was_not_fully_included() -> None:
-    anchor, average, sent = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
-    assert Dppf(0.3, 0.7).merge(MergeInput(anchor, average, None)) is None
-    assert Dppf(0.3, 0.7).merge(MergeInput(anchor, average, sent, fully_included=False)) is None
+    replica, average, sent = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
+    assert Dppf(0.3, 0.7).merge(MergeInput(replica, average, None)) is None
+    assert Dppf(0.3, 0.7).merge(MergeInput(replica, average, sent, fully_included=False)) is None
 
 
 def test_dppf_does_not_push_identical_workers_apart() -> None:
     """The direction of the push is undefined at distance zero."""
-    anchor, sent = np.random.default_rng(2).normal(size=(2, 1000)).astype(np.float32)
-    merge = Dppf(0.1, 5.0).merge(MergeInput(anchor, anchor + sent, sent))
+    replica, sent = np.random.default_rng(2).normal(size=(2, 1000)).astype(np.float32)
+    merge = Dppf(0.1, 5.0).merge(MergeInput(replica, replica + sent, sent))
     assert merge is not None
     assert not merge.values.any()
 
@@ -199,9 +199,9 @@ def test_dppf_push_follows_its_schedule(schedule: PushStrengthSchedule, pushes: 
 
 
 def test_dppf_with_alpha_one_and_no_push_is_local_sgd() -> None:
-    live, anchor, average = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
+    live, replica, average = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
     for method in (Dppf(1.0, 0.0), parse_method("local-sgd")):
-        merge = method.merge(MergeInput(anchor, average.copy(), live - anchor))
+        merge = method.merge(MergeInput(replica, average.copy(), live - replica))
         assert merge is not None
         np.testing.assert_allclose(merge(live), average, rtol=1e-5, atol=1e-6)
         assert math.isclose(merge.distance or 0.0, 0.0, abs_tol=1e-9)

@@ -152,7 +152,7 @@ def test_only_private_addresses_are_allowed() -> None:
             check_private_address(address)
 
 
-def test_synthetic_anchor_is_all_zeros() -> None:
+def test_synthetic_replica_is_all_zeros() -> None:
     zeros = np.zeros(5_000_000, np.float32)
     test = LoadTest(LoadTestOptions(num_parameters=zeros.size))
     assert test.digest == state_checksum(zeros, zeros[:0])

@@ -364,10 +364,10 @@ class MeteredRun:
             buffers = np.ones(num_buffer_values, np.float32)
             engine = WorkerStateMachine(f"w{slot}", (slot + 1).to_bytes(16, "big"), layout, start, buffers, slot=slot)
             if late:
-                anchor = engine.anchor
-                anchor.position, anchor.members = Position(LATE, LATE), workers
-                anchor.term_history = TermHistory(((LATE, 1),))
-                anchor.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): InclusionEntry(LATE, 1)})
+                replica = engine.replica
+                replica.position, replica.members = Position(LATE, LATE), workers
+                replica.term_history = TermHistory(((LATE, 1),))
+                replica.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): InclusionEntry(LATE, 1)})
                 engine.run.resume(engine.run.run_id, config)
                 engine.progress.on_round_opened(LATE, elapsed_s=1e7, sync_interval_s=0.0)
             self.engines.append(engine)
@@ -413,7 +413,7 @@ class MeteredRun:
         rng = np.random.default_rng(len(opened))
         values = rng.normal(size=opened[0].indices.size).astype(np.float32)
         for slot, engine in enumerate(self.engines):
-            steps, buffers = LATE + slot, engine.anchor.buffers + np.float32(1)
+            steps, buffers = LATE + slot, engine.replica.buffers + np.float32(1)
             messages = engine.make_contribution(opened[slot], values, buffers, steps, steps)
             assert messages
             for message in messages:
@@ -514,7 +514,7 @@ def test_top_k_round_costs_little_more_than_values_and_indices(
         sent = sum(run.up[slot, bucket] for bucket in range(num_buckets))
         assert values + indices < sent <= limit
     assert values + indices < sum(run.down.values()) <= limit
-    assert {engine.anchor.position.round for engine in run.engines} == {1}
+    assert {engine.replica.position.round for engine in run.engines} == {1}
     counted = {(engine.builder.bytes_up, engine.bytes_down) for engine in run.engines}
     assert len(counted) == 1
     for num_bytes in counted.pop():

@@ -30,7 +30,7 @@ def test_commit_is_batched_with_aggregate(server: Server) -> None:
             outcome = worker.round(float(value))
             assert outcome.members == 2
             np.testing.assert_allclose(outcome.change, value, rtol=1e-5)
-            digests.append(worker.engine.anchor.digest)
+            digests.append(worker.engine.replica.digest)
         return digests
 
     with (

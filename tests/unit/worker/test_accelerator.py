@@ -120,7 +120,7 @@ def test_catch_up_works_on_a_device_without_float64() -> None:
 
 
 def test_progress_is_copied_from_a_device_without_streams() -> None:
-    """MPS has no streams. The anchor of a very large model is in host memory and is subtracted immediately."""
+    """MPS has no streams. The replica of a very large model is in host memory and is subtracted immediately."""
     copy = HostCopy(3, ArrayPool(), lambda positions: np.ones(3, np.float32)[positions])
     with Accelerator():
         copy.add(torch.zeros(3, device="meta"), slice(0, 3))

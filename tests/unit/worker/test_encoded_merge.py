@@ -1,4 +1,4 @@
-"""Tests of rounds whose values reach the anchor and the model straight from their payloads."""
+"""Tests of rounds whose values reach the replica and the model straight from their payloads."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_merge_from_payloads_matches_the_merge_from_arrays(
         worker.train()
         for _ in range(4):
             worker.run_round()
-        assert worker.engine.anchor.vector.tobytes() == worker.server.handler.aggregator.replica.vector.tobytes()
+        assert worker.engine.replica.vector.tobytes() == worker.server.handler.aggregator.replica.vector.tobytes()
         results.append(worker.flat_model.read_values())
     np.testing.assert_allclose(*results, atol=1e-6, rtol=0)
 
@@ -106,28 +106,28 @@ def test_backlog_of_encoded_merges_is_combined_without_loss(very_large_size: int
     worker = LoneWorker(make_model(), WireDtype.INT2, sizes, local_steps=None)
     assert worker.server.handler.aggregator.residual is not None
     worker.server.handler.aggregator.residual[:] = np.random.default_rng(0).standard_normal(
-        worker.engine.anchor.vector.size
+        worker.engine.replica.vector.size
     )
-    before = worker.engine.anchor.vector.copy()
-    while worker.engine.anchor.position.round < 13:
+    before = worker.engine.replica.vector.copy()
+    while worker.engine.replica.position.round < 13:
         worker.deliver()
     assert sum(update.selection.size for update in worker.mailbox.updates) == before.size
     worker.primary.merge_pending()
-    assert np.abs(worker.engine.anchor.vector - before).mean() > 0.5
-    np.testing.assert_allclose(worker.flat_model.read_values(), worker.engine.anchor.vector, atol=1e-5)
+    assert np.abs(worker.engine.replica.vector - before).mean() > 0.5
+    np.testing.assert_allclose(worker.flat_model.read_values(), worker.engine.replica.vector, atol=1e-5)
 
 
-def test_wrong_digest_leaves_the_anchor_unchanged() -> None:
+def test_wrong_digest_leaves_the_replica_unchanged() -> None:
     worker = LoneWorker(make_model(), WireDtype.INT2)
     worker.train()
     worker.contribute()
-    before = worker.engine.anchor.vector.tobytes()
+    before = worker.engine.replica.vector.tobytes()
     *chunks, commit = worker.server_replies()
     assert isinstance(commit, Commit)
     for chunk in chunks:
         worker.receive(chunk)
     assert worker.receive(replace(commit, digest=commit.digest ^ 1)) == [SendMessage(ResyncRequest(commit.round))]
-    assert worker.engine.anchor.vector.tobytes() == before
+    assert worker.engine.replica.vector.tobytes() == before
 
 
 def test_invalid_scale_is_rejected_on_arrival() -> None:

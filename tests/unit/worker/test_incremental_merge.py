@@ -61,9 +61,9 @@ class Worker(SimulatedSync):
 
 def make_aggregate(round_: int, size: int, rng: np.random.Generator) -> AggregateUpdate:
     plan = RoundPlan(round_, RoundKind.TRAIN, SelectionKind.RANDOM, size, WireDtype.FLOAT32)
-    anchor, new, sent = rng.integers(-50, 50, (3, size)).astype(np.float32)
+    replica, new, sent = rng.integers(-50, 50, (3, size)).astype(np.float32)
     indices = np.sort(rng.choice(SIZE, size, replace=False))
-    return AggregateUpdate(plan, indices, anchor, new, sent, None, contributed=False, fully_included=False)
+    return AggregateUpdate(plan, indices, replica, new, sent, None, contributed=False, fully_included=False)
 
 
 @pytest.mark.parametrize("seed", range(25))
@@ -97,7 +97,7 @@ def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) ->
 
 def test_slices_are_small_and_the_round_counts_after_the_last_one() -> None:
     worker, update = Worker(ticking_clock()), make_aggregate(1, SIZE, np.random.default_rng(0))
-    update.new_anchor[:] = update.anchor + update.sent + 1  # Each coordinate changes by 1.
+    update.new_replica[:] = update.replica + update.sent + 1  # Each coordinate changes by 1.
     worker.communicator.deliver_to_training_thread([update])
     merged = []
     while worker.primary.round == 0:

@@ -24,7 +24,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.worker.anchor import Anchor, UnreadParameters
+from loscar_core.worker.replica import UnreadParameters, WorkerReplica
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.formats.model_file import model_file_bytes, save_model
@@ -116,7 +116,7 @@ def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype
     difference = pair.model[0].detach().float() - pair.global_model.to(dtype).float()
     pair.driver.drop(pair.peer)
     pair.rounds(missed)
-    pair.worker.engine.anchor.checksums()
+    pair.worker.engine.replica.checksums()
     with assert_peak_memory(0.25 * 4 * SIZE):
         pair.connect(max_reads=100)
         pair.driver.drop(pair.peer)
@@ -125,7 +125,7 @@ def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype
     pair.worker.primary.merge_pending()
     exact = difference == 0
     assert exact.float().mean() > 0.9
-    np.testing.assert_array_equal(pair.worker.engine.anchor.vector, pair.global_model)
+    np.testing.assert_array_equal(pair.worker.engine.replica.vector, pair.global_model)
     torch.testing.assert_close(pair.model[0].detach()[exact], pair.global_model.to(dtype)[exact], rtol=1e-4, atol=0)
 
 
@@ -198,13 +198,13 @@ def test_a_model_is_saved_without_a_copy(tmp_path: Path) -> None:
     assert model_file_bytes(view.layout) == sum(tensor.nbytes for tensor in saved.values())
 
 
-def test_anchor_of_a_new_worker_allocates_no_vector() -> None:
+def test_replica_of_a_new_worker_allocates_no_vector() -> None:
     parameters = UnreadParameters(checksum=0, read=lambda: np.ones(1 << 20, np.float32))
     tracemalloc.start()
     try:
-        anchor = Anchor.from_unread(parameters, 1 << 20, np.empty(0, np.float32))
+        replica = WorkerReplica.from_unread(parameters, 1 << 20, np.empty(0, np.float32))
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert anchor.vector.size == 1 << 20
+    assert replica.vector.size == 1 << 20
     assert peak_bytes < 1 << 20

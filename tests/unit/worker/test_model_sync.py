@@ -189,7 +189,7 @@ def test_snapshot_is_not_used_for_the_same_round_with_another_plan() -> None:
     bench = InMemoryCluster(1, density=0.2)
     (worker,) = bench.workers
     bench.deliver()
-    while worker.engine.anchor.position.round < 2:
+    while worker.engine.replica.position.round < 2:
         bench.step(worker)
     in_flight: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
@@ -311,28 +311,28 @@ class InPlaceMethod(LoscarSgd):
 
     def merge(self, merge_input: MergeInput) -> Merge:
         self.given.append(merge_input)
-        for values in (merge_input.anchor, merge_input.sent):
+        for values in (merge_input.replica, merge_input.sent):
             with pytest.raises(ValueError, match="read-only"):
                 np.multiply(values, 0.0, out=values)  # type: ignore[call-overload]
-        return Merge(merge_input.anchor, keep=0.0)
+        return Merge(merge_input.replica, keep=0.0)
 
 
 def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
-    """The worker reports the previous anchor when a server has lost its state, and may have to resend its values."""
+    """The worker reports the previous replica when a server has lost its state, and may have to resend its values."""
     bench = InMemoryCluster(1, density=0.5, local_steps=None)
     (worker,) = bench.workers
     worker.trained_slice = slice(0, 40)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(communicator, "load_run_method", lambda _: InPlaceMethod())
         bench.deliver()
-        while worker.engine.anchor.position.round < 12:
+        while worker.engine.replica.position.round < 12:
             bench.step(worker)
     assert len(InPlaceMethod.given) > 5
-    anchor, replaced = worker.engine.anchor, worker.engine.anchor.previous_values
+    replica, replaced = worker.engine.replica, worker.engine.replica.previous_values
     assert replaced is not None
-    assert np.shares_memory(replaced[1], InPlaceMethod.given[-1].anchor)
-    assert anchor.checksums()[1] is not None
-    view = InPlaceMethod.given[-1].anchor
+    assert np.shares_memory(replaced[1], InPlaceMethod.given[-1].replica)
+    assert replica.checksums()[1] is not None
+    view = InPlaceMethod.given[-1].replica
     (merged,) = FlatModel.split_by_segment(worker.flat_model.select(slice(0, view.size)), view)
     assert not np.shares_memory(merged.numpy(), view), "pending aggregates are summed in place"
 
@@ -473,7 +473,7 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     assert kept < 3 * 8 * size
 
 
-def test_low_precision_weights_merge_without_an_extra_copy_of_the_anchor() -> None:
+def test_low_precision_weights_merge_without_an_extra_copy_of_the_replica() -> None:
     def peak(dtype: torch.dtype) -> int:
         sizes = TransferSizes(max_bucket_size=1 << 12, memory=MemoryLimits(very_large_model_size=1))
         bench = InMemoryCluster(

@@ -35,12 +35,12 @@ def make_worker(**config: Any) -> SimulatedSync:
     return worker
 
 
-def make_aggregate(round_: int, anchor: float, change: float, *, sent: float | None = None) -> AggregateUpdate:
+def make_aggregate(round_: int, replica: float, change: float, *, sent: float | None = None) -> AggregateUpdate:
     """Create an aggregate that changes all values of the round by `change`."""
     plan = RoundPlan(round_, RoundKind.TRAIN, SelectionKind.SWEEP, SIZE // SWEEP_LENGTH, WireDtype.FLOAT32)
     indexer = plan.indexer(0, SIZE)
     old, new, sent_values = (
-        np.full(SIZE // SWEEP_LENGTH, value, np.float32) for value in (anchor, anchor + change, sent or 0.0)
+        np.full(SIZE // SWEEP_LENGTH, value, np.float32) for value in (replica, replica + change, sent or 0.0)
     )
     contributed = sent is not None
     return AggregateUpdate(
@@ -91,7 +91,7 @@ def test_all_shards_use_the_progress_of_shard_0(monkeypatch: pytest.MonkeyPatch)
     seen = []
     monkeypatch.setattr(Dppf, "push_strength_at", lambda _, progress: seen.append(progress) or 0.0)
     first, second = make_worker(method="dppf", rounds=100), make_worker(method="dppf", shard=Shard(1, 2))
-    first.engine.anchor.position = Position(1, 90)
+    first.engine.replica.position = Position(1, 90)
     ServerGroup(first.flat_model, [first.primary, second.primary], first.stats)
     for worker in (first, second):
         worker.communicator.deliver_to_training_thread([make_aggregate(90, 0, 1, sent=1)])

@@ -1,6 +1,6 @@
 """Writes the run's final model to a file, in the process of `loscar worker -- COMMAND` that talks to the server.
 
-The values come from the worker's copy of the global model, so the script may do anything to its module after the run.
+The values come from the worker's replica, so the script may do anything to its module after the run.
 """
 
 from __future__ import annotations

@@ -233,13 +233,13 @@ class Communicator:
 
     def copy_global_model(self) -> tuple[Floats, Floats]:
         """Return copies of the global model's parameters and buffers, as flat float32 arrays."""
-        return self._engine.anchor.vector.copy(), self._engine.anchor.buffers.copy()
+        return self._engine.replica.vector.copy(), self._engine.replica.buffers.copy()
 
     def free_global_model(self) -> None:
-        """Free this worker's copy of the global model. Call this only after the connection has closed."""
+        """Free this worker's replica. Call this only after the connection has closed."""
         self.mailbox.run_end = None
         self._awaiting_copies.clear()  # Finishing a copy may read the global model.
-        self._engine.anchor.free_parameters()
+        self._engine.replica.free_parameters()
 
     def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
         """Return the engine's state as named arrays for a checkpoint.
@@ -271,7 +271,7 @@ class Communicator:
         import_worker(engine, saved)
         engine.builder.unsent_steps.restart(steps)
         self.publish_status()
-        return engine.anchor.buffers
+        return engine.replica.buffers
 
     def poll_host_copies(self) -> None:
         """Run the callbacks whose GPU-to-host copies have completed, and poll again later if any remain."""
@@ -295,7 +295,7 @@ class Communicator:
             messages = engine.make_contribution(
                 snapshot.announcement,
                 None if snapshot.values is None else snapshot.values.raw_values(),
-                engine.anchor.buffers if snapshot.buffers is None else snapshot.buffers.values(),
+                engine.replica.buffers if snapshot.buffers is None else snapshot.buffers.values(),
                 snapshot.local_steps,
                 snapshot.overlap_steps,
                 snapshot.total_steps,
@@ -328,14 +328,14 @@ class Communicator:
                 return self._prepare_round(effect)
             case AggregateUpdate():
                 return self._prepare_aggregate(effect, now)
-            case CatchUpUpdate(indices, anchor, new_anchor):
+            case CatchUpUpdate(indices, replica, new_replica):
                 selection = model.select(indices)
                 return PreparedUpdate(
                     effect if effect.long_absence else _without_arrays(effect),
                     now,
                     selection,
-                    old_anchor=model.split_by_segment(selection, anchor),
-                    values=model.split_by_segment(selection, new_anchor),
+                    old_replica=model.split_by_segment(selection, replica),
+                    values=model.split_by_segment(selection, new_replica),
                     dtypes=[model.storages[segment.storage].dtype for segment in selection.segments],
                 )
             case ResetUpdate(indices, values):
@@ -371,7 +371,7 @@ class Communicator:
             selection = self._flat_model.select(announcement.indexer)
         # The aggregate of a top-k round has different coordinates than its snapshot.
         self._selection_by_round = {} if plan.is_top_k else {plan.round: selection}
-        return PendingRound(announcement, CopyRequest(selection, engine.array_pool, engine.anchor_reader(plan)))
+        return PendingRound(announcement, CopyRequest(selection, engine.array_pool, engine.replica_reader(plan)))
 
     def _prepare_aggregate(self, aggregate: AggregateUpdate, now: float) -> PreparedUpdate:
         round_number = aggregate.plan.round
@@ -404,34 +404,34 @@ class Communicator:
     def _compute_merge(self, aggregate: AggregateUpdate) -> Merge | None:
         """Ask the training method how a round's average changes the local model. None means no change."""
         pool = self._engine.array_pool
-        new_anchor = aggregate.new_anchor if aggregate.encoded_delta is None else pool.copy(aggregate.new_anchor)
+        new_replica = aggregate.new_replica if aggregate.encoded_delta is None else pool.copy(aggregate.new_replica)
         if aggregate.plan.kind is RoundKind.FINAL:
-            return Merge(new_anchor, keep=0.0)
+            return Merge(new_replica, keep=0.0)
         run_status = self.progress_source.status
         progress = run_status.run_progress(run_status.elapsed_s, run_status.global_steps) or 0.0
-        fraction = new_anchor.size / self._flat_model.total_parameters
+        fraction = new_replica.size / self._flat_model.total_parameters
         method = self.method
         encoded_sent = aggregate.encoded_sent
-        everything = slice(0, new_anchor.size)
+        everything = slice(0, new_replica.size)
 
         def merge_chunk(chunk: slice, sent: Floats | None) -> Merge | None:
             indexer = slice_indexer(everything if aggregate.indices is None else aggregate.indices, chunk)
-            anchor = read_only_view(self._engine.builder.rounder.rounded(indexer, aggregate.anchor[chunk]))
+            replica = read_only_view(self._engine.builder.rounder.rounded(indexer, aggregate.replica[chunk]))
             return method.merge(
-                MergeInput(anchor, new_anchor[chunk], sent, aggregate.fully_included, fraction, progress=progress)
+                MergeInput(replica, new_replica[chunk], sent, aggregate.fully_included, fraction, progress=progress)
             )
 
         if encoded_sent is None:
             return merge_chunk(everything, aggregate.sent)
         if not method.elementwise:
-            return merge_chunk(everything, read_only_view(encoded_sent.decode_into(pool.allocate(new_anchor.size))))
+            return merge_chunk(everything, read_only_view(encoded_sent.decode_into(pool.allocate(new_replica.size))))
         merge = None
-        for bucket in make_buckets(new_anchor.size, sizes=self._engine.sizes):
+        for bucket in make_buckets(new_replica.size, sizes=self._engine.sizes):
             chunk = slice(bucket.start, bucket.stop)
             merge = merge_chunk(chunk, encoded_sent.decode_into(np.empty(bucket.size, np.float32), bucket.start))
             if merge is not None:
-                new_anchor[chunk] = merge.values
-        return None if merge is None else replace(merge, values=new_anchor)
+                new_replica[chunk] = merge.values
+        return None if merge is None else replace(merge, values=new_replica)
 
 
 class PendingUpdateCompactor:
@@ -508,7 +508,7 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         slot=engine.membership.slot,
         welcome=engine.run.welcome,
         config=engine.run.config,
-        position=engine.anchor.position,
+        position=engine.replica.position,
         last_round=engine.last_round,
         plan=engine.plan,
         elapsed_s=engine.progress.elapsed_s,
@@ -523,13 +523,13 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
 def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
     """Return a copy of an update that no longer references its large arrays."""
     if isinstance(update, CatchUpUpdate):
-        return replace(update, indices=None, anchor=EMPTY_ARRAY, new_anchor=EMPTY_ARRAY)
+        return replace(update, indices=None, replica=EMPTY_ARRAY, new_replica=EMPTY_ARRAY)
     sent = None if update.sent is None else EMPTY_ARRAY
     return replace(
         update,
         indices=None,
-        anchor=EMPTY_ARRAY,
-        new_anchor=EMPTY_ARRAY,
+        replica=EMPTY_ARRAY,
+        new_replica=EMPTY_ARRAY,
         sent=sent,
         encoded_sent=None,
         encoded_delta=None,

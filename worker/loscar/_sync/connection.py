@@ -57,7 +57,6 @@ from loscar_core.protocol.messages import (
     WorkerReport,
 )
 from loscar_core.protocol.transfer_sizes import MIN_MESSAGES_PER_STREAM
-from loscar_core.worker.anchor import CHECKSUM_BLOCK_SIZE
 from loscar_core.worker.effects import (
     AggregateUpdate,
     GoodbyeReceived,
@@ -67,6 +66,7 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
+from loscar_core.worker.replica import CHECKSUM_BLOCK_SIZE
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
 from loscar_proto.rpc.address import parse_address
@@ -346,7 +346,7 @@ class Connection:
         """Run one stream on a new channel. Raise the error that ended it, unless this worker left."""
         if self.engine.layout.num_parameters > CHECKSUM_BLOCK_SIZE:
             # The hello needs the checksums. Compute them in a thread, so that other sessions' heartbeats continue.
-            await asyncio.to_thread(self.engine.anchor.checksums)
+            await asyncio.to_thread(self.engine.replica.checksums)
         for address in target.split(","):  # A join URL may list several addresses.
             proxy = find_proxy(address)
             await register_server_address(*((proxy.host, proxy.port) if proxy else parse_address(address, "server")))
@@ -477,10 +477,10 @@ class Connection:
 
     async def _read_own_parameters_for(self, message: ServerMessage) -> None:
         """Copy the model in a thread if the run starts from it, because that can take longer than the lease."""
-        anchor = self.engine.anchor
+        replica = self.engine.replica
         starts_from_model = isinstance(message, SnapshotRequest) or (isinstance(message, CatchUp) and not message.full)
-        if starts_from_model and anchor.unread is not None:
-            anchor.restore_initial_vector(await asyncio.to_thread(anchor.unread.read))
+        if starts_from_model and replica.unread is not None:
+            replica.restore_initial_vector(await asyncio.to_thread(replica.unread.read))
 
     def _apply_effects(self, effects: Sequence[WorkerEffect]) -> bool:
         """Carry out the actions that the protocol state machine requests, and pass them on to the training thread.
@@ -582,7 +582,7 @@ async def _raise_refusal(channel: grpc.aio.Channel, metadata: list[tuple[str, st
 
 
 def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
-    """Return whether to connect again after `error`. A worker that `has_joined` holds a copy of the global model."""
+    """Return whether to connect again after `error`. A worker that `has_joined` holds a replica."""
     # If this server has an earlier term, its successor may soon have the address (rule R4 in proto/SPEC.md).
     if error.retriable or isinstance(error, RoundMismatchError):
         return True

@@ -106,7 +106,7 @@ class SnapshotCopier:
 
     def _start_copy(self, request: CopyRequest, should_pause: Callable[[], bool]) -> tuple[HostCopy, Iterator[None]]:
         """Return an empty copy for a round's values, and an iterator that fills it and yields if `should_pause`."""
-        copy = HostCopy(request.selection.size, request.array_pool, request.read_anchor)
+        copy = HostCopy(request.selection.size, request.array_pool, request.read_replica)
         return copy, self._flat_model.gather_incrementally(request.selection, copy, should_pause)
 
     def _take_buffers(self) -> HostCopy:

@@ -384,17 +384,17 @@ def project_local_progress_after_catch_up(flat_model: FlatModel, catch_up: Prepa
     """
     dot_product = squared_norm = 0.0
     for local_values, segment_number, chunk in flat_model.read_chunks(catch_up.selection):
-        anchor, delta = catch_up.anchor_and_delta(segment_number, chunk)
+        replica, delta = catch_up.replica_and_delta(segment_number, chunk)
         delta = delta.double()  # On the host, because some devices do not support float64.
-        dot_product += float(((local_values.cpu() - anchor).double() * delta).sum())
+        dot_product += float(((local_values.cpu() - replica).double() * delta).sum())
         squared_norm += float(delta.square().sum())
     beta = rejoin_projection_factor(dot_product, squared_norm)
 
     def rejoin(local_values: Tensor, segment_number: int, chunk: slice) -> Tensor:
-        anchor, delta = catch_up.anchor_and_delta(segment_number, chunk)
-        anchor = copy_to_device(anchor, local_values.device)
+        replica, delta = catch_up.replica_and_delta(segment_number, chunk)
+        replica = copy_to_device(replica, local_values.device)
         delta = copy_to_device(delta, local_values.device)
-        return anchor + delta * (1 - beta) + (local_values - anchor)
+        return replica + delta * (1 - beta) + (local_values - replica)
 
     flat_model.update_values(catch_up.selection, rejoin)
     return beta

@@ -34,7 +34,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.shard import Shard
-from loscar_core.worker.anchor import UnreadParameters
+from loscar_core.worker.replica import UnreadParameters
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_freed_memory

@@ -246,7 +246,8 @@ class SnapshotPrefetcher:
         first = 1 if self._awaiting_copy is None else 0
         plans = [canonical_round_plan(plan, num_parameters, offset) for offset in range(first, rounds_ahead + 1)]
         self.prefetch_requests = {
-            key: CopyRequest(self.prepare_selection(key), engine.array_pool, engine.anchor_reader(key)) for key in plans
+            key: CopyRequest(self.prepare_selection(key), engine.array_pool, engine.replica_reader(key))
+            for key in plans
         }
         if limits_prefetch:  # Otherwise the selections of a full sweep stay cached.
             self._selections = {key: request.selection for key, request in self.prefetch_requests.items()}

@@ -39,7 +39,7 @@ class EngineStatus(NamedTuple):
         slot: Index that the server assigned to the worker, or -1 before the first welcome message.
         welcome: Latest welcome message of the server, or None before the first.
         config: Configuration of the run, or None while it is unknown.
-        position: Term and round of the last update in the worker's copy of the global model.
+        position: Term and round of the last update in the worker's replica.
         last_round: Latest round of the run that the worker knows of. For a straggler, it can differ from `position`.
         plan: Describes the open round, or is None if no round is open, for example while the server is unreachable.
         elapsed_s: Run time at which the latest round opened. Negative before the run starts.

@@ -30,13 +30,13 @@ class CopyRequest:
     Attributes:
         selection: The coordinates to copy.
         array_pool: Provides the host memory for the copy.
-        read_anchor: Returns the global model's values for a slice of the selection. If given, only the difference to
+        read_replica: Returns the global model's values for a slice of the selection. If given, only the difference to
             these values is copied, in bfloat16. If None, the model's values are copied as they are.
     """
 
     selection: PreparedSelection
     array_pool: ArrayPool
-    read_anchor: Callable[[slice], Floats] | None
+    read_replica: Callable[[slice], Floats] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,7 @@ class PreparedUpdate:
             round's result if the worker saves memory.
         keep: Factor for the model's current values.
         distance: Distance between the model and the average after the merge, if the method reports it.
-        old_anchor: For a catch-up on missed rounds, the previous values of the global model. `values` then holds the
+        old_replica: For a catch-up on missed rounds, the previous values of the global model. `values` then holds the
             new values, and the model moves by the difference.
         dtypes: For a catch-up, the model's dtype for each tensor in `values`.
         encoded_terms: Pairs of a sign (1 or -1) and a vector in its wire dtype. If there are any, the update adds these
@@ -124,19 +124,19 @@ class PreparedUpdate:
     values: Sequence[Tensor] = ()
     keep: float = 1.0
     distance: float | None = None
-    old_anchor: Sequence[Tensor] = ()
+    old_replica: Sequence[Tensor] = ()
     dtypes: Sequence[torch.dtype] = ()
     encoded_terms: Sequence[tuple[float, EncodedVector]] = ()
     staged_snapshot: StagedSnapshot | None = None
 
-    def anchor_and_delta(self, segment_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
+    def replica_and_delta(self, segment_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
         """For a catch-up on missed rounds, return the global model's old values and their change, in float32.
 
         The result covers the slice `chunk` of the update's tensor number `segment_number`. The old and the new
         values are first rounded to the model's dtype.
         """
         dtype = self.dtypes[segment_number]
-        old = round_to_dtype(self.old_anchor[segment_number][chunk], dtype)
+        old = round_to_dtype(self.old_replica[segment_number][chunk], dtype)
         new = round_to_dtype(self.values[segment_number][chunk], dtype)
         return old, new - old
 
@@ -151,8 +151,8 @@ class PreparedUpdate:
             for sign, vector in self.encoded_terms:
                 add_encoded(local_values, vector, start, sign)
             return local_values
-        if self.old_anchor:
-            _, values = self.anchor_and_delta(segment_number, chunk)
+        if self.old_replica:
+            _, values = self.replica_and_delta(segment_number, chunk)
         else:
             values = self.values[segment_number][chunk]
         values = copy_to_device(values, local_values.device)

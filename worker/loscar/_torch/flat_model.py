@@ -264,7 +264,7 @@ class FlatModel:
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
             for chunk in iter_index_chunks(
-                storage, segment, self._sizes.gather_block_size, in_place=out.subtracts_anchor
+                storage, segment, self._sizes.gather_block_size, in_place=out.subtracts_replica
             ):
                 if (number or chunk.start) and should_pause():
                     yield

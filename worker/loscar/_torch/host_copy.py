@@ -29,19 +29,19 @@ class HostCopy:
     """A vector in host memory that is filled by possibly asynchronous copies from a device.
 
     Args:
-        anchor: Returns the float32 values to subtract at the given positions. If it is given, only the differences are
+        replica: Returns the float32 values to subtract at the given positions. If it is given, only the differences are
             stored, in bfloat16, which halves the memory.
     """
 
-    def __init__(self, size: int, pool: ArrayPool, anchor: Callable[[slice], Floats] | None = None) -> None:
+    def __init__(self, size: int, pool: ArrayPool, replica: Callable[[slice], Floats] | None = None) -> None:
         self.pending_copies: list[PendingCopy] = []
-        self._anchor = anchor
-        self._values = torch.from_numpy(pool.allocate(size)) if anchor is None else empty_bfloat16(size, pool)
+        self._replica = replica
+        self._values = torch.from_numpy(pool.allocate(size)) if replica is None else empty_bfloat16(size, pool)
 
     @property
-    def subtracts_anchor(self) -> bool:
+    def subtracts_replica(self) -> bool:
         """Whether the vector holds bfloat16 differences from the global model."""
-        return self._anchor is not None
+        return self._replica is not None
 
     def add(self, values: Tensor, positions: StorageIndex) -> None:
         """Copy `values` to `positions` of the vector. On a GPU this only queues the copy."""
@@ -56,11 +56,11 @@ class HostCopy:
             self._write(positions, values)
 
     def _write(self, positions: StorageIndex, values: Tensor) -> None:
-        if self._anchor is None:
+        if self._replica is None:
             write_at(self._values, positions, values)
         else:
             assert isinstance(positions, slice)
-            subtract_to_bfloat16(values.cpu().numpy(), self._anchor(positions), self._bits[positions])
+            subtract_to_bfloat16(values.cpu().numpy(), self._replica(positions), self._bits[positions])
 
     @property
     def is_ready(self) -> bool:
@@ -70,11 +70,11 @@ class HostCopy:
     def values(self) -> Floats:
         """Return the vector as float32. This waits for the device, so the training thread should avoid it."""
         self._finish_copies()
-        return (self._values if self._anchor is None else self._values.float()).numpy()
+        return (self._values if self._replica is None else self._values.float()).numpy()
 
     def raw_values(self) -> Floats | BFloat16Bits:
         """Return the vector as stored: float32 values, or the bits of bfloat16 differences from the global model."""
-        if self._anchor is None:
+        if self._replica is None:
             return self.values()
         self._finish_copies()
         return self._bits

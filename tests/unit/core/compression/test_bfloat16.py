@@ -19,10 +19,10 @@ def test_differences_are_rounded_like_in_pytorch(compiled: bool, monkeypatch: py
     assert (packed.loaded_kernels() is not None) == compiled
     upper_bits = np.arange(1 << 16, dtype=np.uint32) << 16
     values = np.concatenate([upper_bits | lower for lower in (0, 0x7FFF, 0x8000, 0xFFFF)]).view(np.float32)
-    for anchor in (np.zeros_like(values), values[::-1].copy()):
+    for replica in (np.zeros_like(values), values[::-1].copy()):
         bits = np.empty(values.size, np.uint16)
-        subtract_to_bfloat16(values, anchor, bits)
-        expected = (torch.from_numpy(values) - torch.from_numpy(anchor)).bfloat16().float().numpy()
+        subtract_to_bfloat16(values, replica, bits)
+        expected = (torch.from_numpy(values) - torch.from_numpy(replica)).bfloat16().float().numpy()
         np.testing.assert_array_equal(bfloat16_to_float32(bits), expected)
     with pytest.raises(ValueError, match="one size"):
-        subtract_to_bfloat16(values[1:], anchor, bits)
+        subtract_to_bfloat16(values[1:], replica, bits)

@@ -72,7 +72,7 @@ def test_worker_rejects_messages_before_the_welcome() -> None:
     replica = run.machine.replica
     assert replica is not None
     catch_up = CatchUp(replica.position, 0, replica.term_history, 0, (), True, {}, (), 0)
-    for message in OpenRound(engine.plan, 0.0), catch_up, SnapshotRequest(SnapshotKind.ANCHOR):
+    for message in OpenRound(engine.plan, 0.0), catch_up, SnapshotRequest(SnapshotKind.REPLICA):
         with pytest.raises(MalformedMessageError, match="welcome"):
             fresh.on_message(message)
 

@@ -1,4 +1,4 @@
-"""The anchor: a worker's replica of the global model, against which the worker measures its local progress."""
+"""A worker's replica of the global model, against which the worker measures its local progress."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ CHECKSUM_BLOCK_SIZE = 1 << 20
 """Number of values that are copied at a time to compute the checksum of the previous state."""
 
 
-class AnchorStatus(Enum):
-    """Whether the anchor (this worker's copy of the global model) can be trusted to equal the server's copy."""
+class ReplicaStatus(Enum):
+    """Whether this worker's replica can be trusted to equal the global model."""
 
     RECEIVING = "receiving"
-    """The worker's first snapshot of the run is being written into the anchor and is still incomplete."""
+    """The worker's first snapshot of the run is being written into the replica and is still incomplete."""
     IN_SYNC = "in_sync"
     """No divergence from the global model is known."""
     RESYNCING = "resyncing"
@@ -69,8 +69,8 @@ class PreviousValues(NamedTuple):
     buffers: Floats
 
 
-class AnchorReader:
-    """Reads a range of the anchor's values in any thread, without access to the engine or to the anchor's other state.
+class ReplicaReader:
+    """Reads a range of the replica's values in any thread, without access to the engine or to any other state.
 
     A copy of the range would take the memory that bfloat16 differences are meant to save. The reader therefore shares
     `vector`, which an initialized worker only changes in place. No lock is needed: every change of the range causes an
@@ -85,17 +85,17 @@ class AnchorReader:
     def __call__(self, positions: slice) -> Floats:
         """Return the values at `positions` of the range, rounded to the model's precision. They may be a view."""
         vector = self._vector()
-        assert vector is not None, "the anchor was freed"
+        assert vector is not None, "the replica was freed"
         coordinates = slice_indexer(self._coordinates, positions)
         return self._rounder.rounded(coordinates, vector[coordinates])
 
 
 @dataclass
-class Anchor(GlobalModelReplica):
+class WorkerReplica(GlobalModelReplica):
     """The global model as of the last round that this worker has committed.
 
     Attributes:
-        status: Whether the anchor can be trusted to equal the global model.
+        status: Whether the replica can be trusted to equal the global model.
         roster: ID of the worker process in each slot. Bit s of a round's bitmaps refers to the worker in slot s.
         local_slots: Slots that this worker holds in this process or in an earlier one.
         previous_values: What the last round has overwritten. None after a snapshot, and after a dense round, where it
@@ -103,7 +103,7 @@ class Anchor(GlobalModelReplica):
         unread: The worker's own parameters while `vector` is only a placeholder for them; otherwise None.
     """
 
-    status: AnchorStatus = AnchorStatus.IN_SYNC
+    status: ReplicaStatus = ReplicaStatus.IN_SYNC
     roster: Roster = EMPTY_ROSTER
     local_slots: tuple[int, ...] = ()
     previous_values: PreviousValues | None = None
@@ -111,13 +111,13 @@ class Anchor(GlobalModelReplica):
     _checksums: tuple[Position, int, tuple[int, int | None]] | None = field(default=None, repr=False)
 
     @classmethod
-    def from_replica(cls, replica: GlobalModelReplica) -> Anchor:
-        """Create the worker's copy of the global model, which shares the arrays and tables of `replica`."""
+    def from_replica(cls, replica: GlobalModelReplica) -> WorkerReplica:
+        """Create the worker's replica, which shares the arrays and tables of `replica`."""
         return cls(**{spec.name: getattr(replica, spec.name) for spec in fields(GlobalModelReplica)})
 
     @classmethod
-    def from_unread(cls, parameters: UnreadParameters, num_parameters: int, buffers: Floats) -> Anchor:
-        """Create the worker's copy of the global model as it is before round 1, without reading the parameters."""
+    def from_unread(cls, parameters: UnreadParameters, num_parameters: int, buffers: Floats) -> WorkerReplica:
+        """Create the worker's replica as it is before round 1, without reading the parameters."""
         # `np.zeros` would occupy memory if the C library reused the heap that flattening the model has just freed.
         placeholder = np.broadcast_to(np.float32(0), num_parameters)
         digest = crc32(as_bytes(buffers), parameters.checksum)
@@ -131,7 +131,7 @@ class Anchor(GlobalModelReplica):
     @property
     def reported_digest(self) -> int:
         """The model checksum to send to a server. It is deliberately wrong if the worker needs the entire model."""
-        if self.status in (AnchorStatus.RECEIVING, AnchorStatus.RESYNCING):
+        if self.status in (ReplicaStatus.RECEIVING, ReplicaStatus.RESYNCING):
             return self.digest ^ 0xFFFFFFFF
         return self.digest
 
@@ -181,7 +181,7 @@ class Anchor(GlobalModelReplica):
     def apply_round(
         self, term: int, open_round: WorkerRound, commit: Commit, array_pool: ArrayPool
     ) -> tuple[Floats, Floats] | None:
-        """Add a round's averaged update to this copy of the global model, if the result has the server's checksum.
+        """Add a round's averaged update to this replica, if the result has the server's checksum.
 
         The round's `delta` is overwritten.
 
@@ -210,16 +210,16 @@ class Anchor(GlobalModelReplica):
         buffers = open_round.updated_buffers(self.buffers)
         digest = self.next_digest(plan, indexer, after, buffers)
         if digest != commit.digest:
-            if encoded is not None:  # `after` is a view of the anchor, to which the aggregate was already added.
+            if encoded is not None:  # `after` is a view of the replica, to which the aggregate was already added.
                 after[:] = before
-            if self.status is AnchorStatus.UNVERIFIED:
+            if self.status is ReplicaStatus.UNVERIFIED:
                 raise ReplicaDivergedError(
                     f"the worker's replica diverged from the global model again in round {commit.round}: "
                     f"its digest is {digest:08x}, the server's is {commit.digest:08x}"
                 )
-            self.status = AnchorStatus.RESYNCING
+            self.status = ReplicaStatus.RESYNCING
             return None
-        self.status = AnchorStatus.IN_SYNC
+        self.status = ReplicaStatus.IN_SYNC
         self.previous_values = None  # Release the old array first, so that the pool can reuse it.
         if isinstance(indexer, slice) and encoded is None:  # `before` is a view of values that will be overwritten.
             before = array_pool.copy(before)
@@ -237,29 +237,29 @@ class Anchor(GlobalModelReplica):
         """Replace the parameters by `vector`, which receives the download, so that no second copy is needed."""
         self.vector = vector
         self.unread = None
-        self.status = AnchorStatus.RECEIVING
+        self.status = ReplicaStatus.RECEIVING
         self._checksums = None
 
     def restore_initial_vector(self, vector: Floats) -> None:
         """Use `vector`, the worker's own parameters, as the global model. This undoes `begin_receiving_snapshot`."""
         self.vector = vector
         self.unread = None
-        self.status = AnchorStatus.IN_SYNC
+        self.status = ReplicaStatus.IN_SYNC
         self._checksums = None
 
     def free_parameters(self) -> None:
         self.vector = np.empty(0, np.float32)
 
     def apply_snapshot(self, snapshot: IncomingSnapshot) -> tuple[Floats, Floats]:
-        """Replace this copy of the global model, or the part that changed, by the values downloaded from the server.
+        """Replace this replica, or the part that changed, by the values downloaded from the server.
 
         Returns:
             The values at the snapshot's coordinates before and after, float32. Both are empty if no value changed.
         """
         catch_up = snapshot.catch_up
         indices = snapshot.indices
-        if self.status is AnchorStatus.RESYNCING and (indices is None or catch_up.digest == self.reported_digest):
-            self.status = AnchorStatus.UNVERIFIED
+        if self.status is ReplicaStatus.RESYNCING and (indices is None or catch_up.digest == self.reported_digest):
+            self.status = ReplicaStatus.UNVERIFIED
         size = snapshot.num_parameters
         after = snapshot.values[:size]
         if snapshot.values.size == 0:
@@ -274,7 +274,7 @@ class Anchor(GlobalModelReplica):
             self.vector[indices] = after
         elif snapshot.previous_vectors is None:  # The values were received directly into the vector.
             before = self.vector
-            self.status = AnchorStatus.IN_SYNC
+            self.status = ReplicaStatus.IN_SYNC
         else:
             _, before = snapshot.previous_vectors
             self.vector[:] = after  # Copy, because later rounds may change the vector before the model merges `after`.
