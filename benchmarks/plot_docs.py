@@ -106,8 +106,8 @@ def draw_timeline(runs: dict[str, dict[str, Rounds]]) -> Figure:
             for activity, style in styles.items():
                 spans = [(start, end - start) for kind, start, end in training_spans(lines) if kind == activity]
                 axes.broken_barh(spans, (-row - 0.30, 0.36), linewidth=0.8, **style)
-            sent = [line for line in lines if line["snapshot_s"] is not None]
-            spans = [(line["snapshot_s"], line["received_s"] - line["snapshot_s"]) for line in sent]
+            sent = [line for line in lines if line["captured_s"] is not None]
+            spans = [(line["captured_s"], line["received_s"] - line["captured_s"]) for line in sent]
             axes.broken_barh(spans, (-row + 0.12, 0.17), linewidth=0.6, **flight)
             merges = [line["merged_s"] for line in lines]
             axes.plot(merges, [-row - 0.12] * len(merges), "|k", markersize=11, markeredgewidth=1.8, label="Merge")

@@ -3,7 +3,7 @@
     python benchmarks/speedup/_system_worker.py SPEC      SPEC: the fields of `WorkerSpec` as JSON
 
 The process prints a line after joining, and then reads its start time from standard input. At the end, it writes the
-model snapshots. If the benchmark kills a machine and this worker fails as a result, it keeps its last model.
+saved models. If the benchmark kills a machine and this worker fails as a result, it keeps its last model.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ class WorkerSpec:
         step_s: Minimum duration of a step.
         lr: Peak learning rate.
         batch: Batch size.
-        marks: Number of evenly spaced model snapshots. The last one is taken at the end.
+        marks: Number of evenly spaced saved models. The last one is taken at the end.
         text: File of uint8 symbols.
-        out: Output file for the snapshots.
+        out: Output file for the saved models.
         started: Monotonic start time of the run, for a worker that joins late. With 0, it is read from standard
             input.
     """
@@ -69,28 +69,28 @@ def train(spec: WorkerSpec) -> None:
     latest = None if spec.started else flat(model)
     late, started = 0, spec.started
 
-    def take_snapshots() -> None:
-        """Snapshot the last completed step at each mark, even while training is blocked, and then exit the process."""
-        snapshots = {}
+    def save_models() -> None:
+        """Save the last completed step at each mark, even while training is blocked, and then exit the process."""
+        models = {}
         for mark in range(1, spec.marks + 1):
             remaining_s = started + mark * spec.seconds / spec.marks - time.monotonic()
             if remaining_s > 0:
                 time.sleep(remaining_s)
                 if latest is not None:
-                    snapshots[str(mark)] = latest
-        np.savez(spec.out, **snapshots)
+                    models[str(mark)] = latest
+        np.savez(spec.out, **models)
         steps = 0 if trainer is None else trainer.steps
         print(json.dumps({"steps": steps, "late": late / max(1, steps)}), flush=True)
         os._exit(0)  # Other threads may be waiting for workers that have exited.
 
-    snapshot_thread = threading.Thread(target=take_snapshots, daemon=node.min_machines == node.machines)
+    saving_thread = threading.Thread(target=save_models, daemon=node.min_machines == node.machines)
     if started:
-        snapshot_thread.start()  # Joining may take until the end of the run.
+        saving_thread.start()  # Joining may take until the end of the run.
     trainer = system.make(node, model, optimizer, **system.settings, **extra)
     if not started:
         print(json.dumps("joined"), flush=True)
         started = float(sys.stdin.readline())
-        snapshot_thread.start()
+        saving_thread.start()
     time.sleep(max(0.0, started - time.monotonic()))
     while True:
         begun = time.monotonic()

@@ -70,7 +70,7 @@ class Trial:
         seed: Seed of the model and the samples.
         links: Link of each machine.
         options: Parsed command line.
-        scratch: Directory that contains `text.npy` and receives the model snapshots.
+        scratch: Directory that contains `text.npy` and receives the saved models.
     """
 
     def __init__(
@@ -168,11 +168,11 @@ class Trial:
 
 
 def loss_curve(scratch: Path, machines: int, windows: torch.Tensor) -> list[float]:
-    """Return the test loss of the average of all machines' models at each snapshot."""
-    model, snapshots = new_model(), [np.load(scratch / f"{number}.npz") for number in range(machines)]
+    """Return the test loss of the average of all machines' models at each mark."""
+    model, saved = new_model(), [np.load(scratch / f"{number}.npz") for number in range(machines)]
     losses = []
     for mark in map(str, range(1, MARKS + 1)):
-        mean = np.mean([models[mark] for models in snapshots if mark in models], axis=0)
+        mean = np.mean([models[mark] for models in saved if mark in models], axis=0)
         nn.utils.vector_to_parameters(torch.from_numpy(mean), model.parameters())
         with torch.no_grad():
             losses.append(next_token_loss(model, windows).item())
@@ -180,7 +180,7 @@ def loss_curve(scratch: Path, machines: int, windows: torch.Tensor) -> list[floa
 
 
 def times(seconds: float) -> list[float]:
-    """Return the times of the snapshots."""
+    """Return the times at which the models are saved."""
     return [mark * seconds / MARKS for mark in range(1, MARKS + 1)]
 
 

@@ -83,10 +83,10 @@ class MemberStatus:
         None, "Round-trip time of the last acknowledged heartbeat in seconds; null before the first.", "RTT"
     )
     local_steps: int = status_field(
-        0, "Local steps (N) of the last contribution: steps from the previous merge to the snapshot.", "N"
+        0, "Local steps (N) of the last contribution: steps from the previous merge to the contribution.", "N"
     )
     overlap_steps: int = status_field(
-        0, "Overlap steps (Q) of the merge before the last contribution: steps from the snapshot to the merge.", "Q"
+        0, "Overlap steps (Q) of the merge before the last contribution: steps from the contribution to the merge.", "Q"
     )
     last_seen_s: float = status_field(0.0, "Seconds since the last message from the worker.", "last seen")
     bytes_up: int = status_field(

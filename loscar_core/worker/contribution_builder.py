@@ -1,4 +1,4 @@
-"""Turns a snapshot of the local model into a contribution: the local model minus the replica, encoded as messages."""
+"""Turns captured values into a contribution: the local model minus the replica, encoded as messages."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class ContributionBuilder:
         if values is None:  # Zeros in bfloat16, as a view that takes no memory.
             return np.broadcast_to(np.uint16(0), indexer_size(indexer))
         if values.dtype == np.uint16:
-            return values  # The replica was already subtracted while the snapshot was copied.
+            return values  # The replica was already subtracted while the values were copied.
         replica_values = replica.gather(open_round.plan, indexer, 0, values.size)
         return self.rounder.subtract_rounded(indexer, replica_values, values.view(np.float32))
 

@@ -99,7 +99,7 @@ class WorkerRound:
         delta = self._array_pool.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
         return delta if self.encoded_delta is None else self.encoded_delta.decode_into(delta)
 
-    def request_model_snapshot(self, *, contributed: bool, pause_s: float) -> RoundOpened:
+    def request_capture(self, *, contributed: bool, pause_s: float) -> RoundOpened:
         """Return a request that the training thread copy its model for this round. Earlier requests become invalid."""
         self.announcement = RoundOpened(self.plan, self.candidate_indexer, contributed, pause_s)
         return self.announcement

@@ -44,13 +44,13 @@ class InitializeModel:
 
 @dataclass(frozen=True, slots=True)
 class RoundOpened:
-    """A round is open, and the worker may copy its local model (a snapshot) to send an update, unless it already has.
+    """A round is open, and the worker may capture its local values to send an update, unless it already has.
 
     Attributes:
         plan: The round's number, purpose, coordinate selection and wire dtype.
-        indexer: Coordinates to snapshot, as K ascending int64 indices or a slice. All coordinates in a top-k round.
+        indexer: Coordinates to capture, as K ascending int64 indices or a slice. All coordinates in a top-k round.
         contributed: Whether this worker has already contributed to the round.
-        pause_s: Seconds from the opening of the round to the snapshot, if neither N nor Q is fixed.
+        pause_s: Seconds from the opening of the round to the capture, if neither N nor Q is fixed.
     """
 
     plan: RoundPlan

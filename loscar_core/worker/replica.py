@@ -74,7 +74,7 @@ class ReplicaReader:
 
     A copy of the range would take the memory that bfloat16 differences are meant to save. The reader therefore shares
     `vector`, which an initialized worker only changes in place. No lock is needed: every change of the range causes an
-    update of the model, and the I/O thread never sends a snapshot that lacks such an update.
+    update of the model, and the I/O thread never sends values that lack such an update.
     """
 
     def __init__(self, vector: Floats, coordinates: slice, rounder: LowPrecisionRounder) -> None:

@@ -1,7 +1,7 @@
 """The worker's side of the protocol: a state machine that turns server messages into replies and model updates.
 
 The engine has no sockets, threads or clock, and does not use PyTorch. The I/O thread owns it, feeds it messages and
-executes its effects. The training thread applies the model updates between two steps and provides snapshots.
+executes its effects. The training thread applies the model updates between two steps and captures local values.
 
 The engine coordinates these components, none of which calls it back:
 
@@ -10,7 +10,7 @@ The engine coordinates these components, none of which calls it back:
     RunProgress           the run's term, run time and step count
     WorkerReplica         the worker's replica of the global model
     WorkerRound           the open round and its aggregate
-    ContributionBuilder   encodes snapshots of the local model
+    ContributionBuilder   encodes the captured values
     ContributionLog       tracks which contributions the global model includes
     SnapshotReceiver      receives the global model during a catch-up
     TransferMonitor       notices whether a stream has advanced the worker
@@ -398,13 +398,13 @@ class WorkerStateMachine:
         if self.contribution_log.supersede_if_outdated(plan.round, self.progress.term):
             effects.append(ContributionsResolved(plan.round))
         record = self.contribution_log.in_flight_record(plan.round)
-        if record is not None:  # Send the same values again instead of taking a new snapshot.
+        if record is not None:  # Send the same values again instead of capturing new ones.
             effects += map(SendMessage, self._resend(record))
         elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
             # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
             effects.append(ContributionsResolved(later_round))
         effects.append(
-            open_round.request_model_snapshot(contributed=record is not None, pause_s=self.progress.sync_interval_s)
+            open_round.request_capture(contributed=record is not None, pause_s=self.progress.sync_interval_s)
         )
         return effects
 
@@ -427,7 +427,7 @@ class WorkerStateMachine:
         return [RunEnded(None, None)]
 
     def replica_reader(self, plan: RoundPlan) -> ReplicaReader | None:
-        """Return a reader of the global model at the round's coordinates, to store a snapshot as a bfloat16 difference.
+        """Return a reader of the global model at the round's coordinates, to store values as bfloat16 differences.
 
         Returns:
             The reader, or None if the local values must be stored as float32: if the model is not very large, if
@@ -451,16 +451,16 @@ class WorkerStateMachine:
         overlap_steps: int,
         total_steps: int = 0,
     ) -> Sequence[Contribution] | None:
-        """Turn a snapshot of the local model into this worker's contribution to the open round.
+        """Turn captured values of the local model into this worker's contribution to the open round.
 
         Args:
-            opened: The request for the snapshot, as returned by `on_message`.
+            opened: The request for the values, as returned by `on_message`.
             values: The local model at the round's coordinates, float32, read after all earlier updates of these
                 coordinates were merged. The engine keeps and overwrites the array. Alternatively, the local model minus
                 the global model as bfloat16 (see `replica_reader`), or None if there is no progress to send.
             buffers: The model's buffers, flat float32.
-            local_steps: Steps from the previous merge to this snapshot (N).
-            overlap_steps: Steps from the previous snapshot to the previous merge (Q).
+            local_steps: Steps from the previous merge to this capture (N).
+            overlap_steps: Steps from the previous capture to the previous merge (Q).
             total_steps: Number of optimizer steps that the worker has taken.
 
         Returns:
@@ -468,7 +468,7 @@ class WorkerStateMachine:
             or announced again since `opened`; the changes then stay in the local model.
 
         Raises:
-            NonFiniteError: If the snapshot contains NaN or infinity.
+            NonFiniteError: If the values contain NaN or infinity.
         """
         open_round = self.open_round
         if open_round is None or open_round.announcement is not opened:

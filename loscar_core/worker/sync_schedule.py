@@ -1,6 +1,6 @@
-"""Decides when a training loop takes a snapshot of its model and when it merges an aggregate.
+"""Decides when a training loop captures values of its model to send them, and when it merges an aggregate.
 
-    local ──N steps (or the interval)──▶ snapshot ──▶ in flight ──Q steps, or the aggregate──▶ merge ──▶ local
+    local ──N steps (or the interval)──▶ capture ──▶ in flight ──Q steps, or the aggregate──▶ merge ──▶ local
 
 The schedule knows neither the model nor the network, so sessions and simulations share it. The training thread owns it.
 """
@@ -18,8 +18,8 @@ class TrainingAction(Enum):
 
     TRAIN = "train"
     """Take the next local step."""
-    SNAPSHOT = "snapshot"
-    """Take a snapshot of the open round's coordinates."""
+    CAPTURE = "capture"
+    """Copy the values of the open round's coordinates."""
     MERGE = "merge"
     """Apply the oldest pending update to the model."""
     WAIT = "wait"
@@ -27,16 +27,16 @@ class TrainingAction(Enum):
 
 
 class SyncSchedule:
-    """Decides when a worker copies its model to send an update (a snapshot), and when it merges the average.
+    """Decides when a worker captures its values to send an update, and when it merges the average.
 
     Args:
-        local_steps: Number of steps from a merge to the next snapshot (N), or None to decide by time.
-        interval_s: Seconds from a merge to the next snapshot. Used if `local_steps` is None and `overlap_steps` is set.
-        overlap_steps: Number of steps from a snapshot to the merge (Q), or None to merge when the aggregate arrives.
+        local_steps: Number of steps from a merge to the next capture (N), or None to decide by time.
+        interval_s: Seconds from a merge to the next capture. Used if `local_steps` is None and `overlap_steps` is set.
+        overlap_steps: Number of steps from a capture to the merge (Q), or None to merge when the aggregate arrives.
 
     Attributes:
-        in_flight_round: The round whose snapshot was taken and whose aggregate is not merged yet, or None.
-        in_final_round: Whether the round in flight ends training, so that no step may follow its snapshot.
+        in_flight_round: The round whose values were captured and whose aggregate is not merged yet, or None.
+        in_final_round: Whether the round in flight ends training, so that no step may follow its capture.
     """
 
     def __init__(self, local_steps: int | None, interval_s: float, overlap_steps: int | None, now: float) -> None:
@@ -47,7 +47,7 @@ class SyncSchedule:
         self.in_final_round = False
         self._training_ended = False  # Set once a final round is merged: later steps would be lost.
         self.steps_since_merge = 0
-        self.steps_since_snapshot = 0
+        self.steps_since_capture = 0
         self.last_overlap_steps = 0
         self._last_merge_s = now
 
@@ -62,10 +62,10 @@ class SyncSchedule:
 
     def on_step(self) -> None:
         self.steps_since_merge += 1
-        self.steps_since_snapshot += 1
+        self.steps_since_capture += 1
 
     def next_action(self, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> TrainingAction:
-        """Return the next action between two optimizer steps. Call it again after every SNAPSHOT and MERGE.
+        """Return the next action between two optimizer steps. Call it again after every CAPTURE and MERGE.
 
         Args:
             update: The oldest model update that is not merged yet, or None.
@@ -75,13 +75,13 @@ class SyncSchedule:
             The action. It is never WAIT if `update` is given.
         """
         if update is not None:
-            # Delay an aggregate until Q steps after its own snapshot. No step follows a final snapshot.
+            # Delay an aggregate until Q steps after its own capture. No step follows a final capture.
             is_awaited = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
             if is_awaited and not self.in_final_round and self._needs_overlap_steps():
                 return TrainingAction.TRAIN
             return TrainingAction.MERGE
         if opened is not None and opened.contributed and self.in_flight_round is None:
-            self.on_snapshot(opened.plan)
+            self.on_capture(opened.plan)
         if self.in_flight_round is not None:
             if self.in_final_round:
                 return TrainingAction.WAIT
@@ -89,26 +89,26 @@ class SyncSchedule:
             is_merge_due = self.overlap_steps is not None and not self._needs_overlap_steps()
             return TrainingAction.WAIT if is_merge_due else TrainingAction.TRAIN
         if opened is not None and opened.plan.kind.ends_training:
-            return TrainingAction.SNAPSHOT
+            return TrainingAction.CAPTURE
         if opened is not None:
             self._training_ended = False  # The run was recovered from a state before its final round.
         if self._training_ended:
             return TrainingAction.WAIT
-        if not self._is_snapshot_due(now):
+        if not self._is_capture_due(now):
             return TrainingAction.TRAIN
         if opened is not None:
-            return TrainingAction.SNAPSHOT
+            return TrainingAction.CAPTURE
         # The round is late. Only with fixed N and Q does training wait for it, to keep runs reproducible.
         is_fixed = self.overlap_steps is not None and self.local_steps is not None
         return TrainingAction.WAIT if is_fixed else TrainingAction.TRAIN
 
-    def on_snapshot(self, plan: RoundPlan) -> None:
+    def on_capture(self, plan: RoundPlan) -> None:
         """Record that the local model was copied to send an update for the round that `plan` describes."""
         self.in_flight_round = plan.round
         self.in_final_round = plan.kind.ends_training
-        self.steps_since_snapshot = 0
+        self.steps_since_capture = 0
 
-    def on_snapshot_rejected(self, round_: int) -> None:
+    def on_capture_rejected(self, round_: int) -> None:
         """Allow another update, because the one for `round_` was too late or the worker was disconnected."""
         if self.in_flight_round == round_:
             self._clear_in_flight()
@@ -121,7 +121,7 @@ class SyncSchedule:
         """
         if self.in_flight_round is not None and round_ < self.in_flight_round:
             return False
-        self.last_overlap_steps = self.steps_since_snapshot
+        self.last_overlap_steps = self.steps_since_capture
         self._training_ended = self.in_final_round
         self._clear_in_flight()
         self.steps_since_merge = 0
@@ -133,9 +133,9 @@ class SyncSchedule:
         self.in_final_round = False
 
     def _needs_overlap_steps(self) -> bool:
-        return self.overlap_steps is not None and self.steps_since_snapshot < self.overlap_steps
+        return self.overlap_steps is not None and self.steps_since_capture < self.overlap_steps
 
-    def _is_snapshot_due(self, now: float) -> bool:
+    def _is_capture_due(self, now: float) -> bool:
         if self.is_automatic:
             return True  # Contribute to every round that the server opens.
         if self.local_steps is not None:

@@ -74,7 +74,7 @@ class Cluster(InvariantChecker):
         self.now = 0.0
         self.expected_errors: tuple[type[LoscarError], ...] = ()
         self.retried_errors: tuple[type[LoscarError], ...] = ()
-        self.late_snapshots = False
+        self.late_captures = False
         self.events: list[fx.ServerEffect] = []
         self.log: list[dict[str, Any]] = []  # The events that --event-log would write.
         self.faults = 0  # Number of broken links and crashes that a random schedule injected.
@@ -305,7 +305,7 @@ class Cluster(InvariantChecker):
         if worker.stopped:
             return
         worker.train()
-        if worker.posted and not self.late_snapshots:
+        if worker.posted and not self.late_captures:
             worker.run_io_callbacks()
         self.on_worker_event(worker)
 

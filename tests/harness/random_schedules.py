@@ -56,7 +56,7 @@ class RandomSchedule:
         worker_requests_stop: Run without a round limit until one worker requests the end.
         unready: Make one worker never report that it is ready.
         step_choices: Possible local steps (N) and overlap steps (Q). None lets the server choose.
-        late_snapshots: Delay the handoff of a snapshot to the I/O thread.
+        late_captures: Delay the handoff of a snapshot to the I/O thread.
         sizes: Bucket and message sizes of the run.
     """
 
@@ -86,7 +86,7 @@ class RandomSchedule:
     worker_requests_stop: bool = False
     unready: bool = False
     step_choices: tuple[tuple[int | None, ...], tuple[int | None, ...]] = ((0, 1, 3, None, None), (None, None, 1, 4))
-    late_snapshots: bool = True
+    late_captures: bool = True
     buffer_sizes: tuple[int, ...] = (0, 3)
     num_parameters: int = 40
     density: tuple[float | None, ...] = (0.2, 0.5, 1.0, None, None)
@@ -154,7 +154,7 @@ class _Schedule:
             limits=limits,
             sizes=chaos.sizes,
         )
-        self.cluster.late_snapshots = chaos.late_snapshots
+        self.cluster.late_captures = chaos.late_captures
         # A worker that misses the final round loses progress. That can happen with a round timeout or a stale server.
         self.cluster.expect_all_progress = limits.round_timeout_s >= 1e6 and not chaos.zombies
         self.cluster.retried_errors = (RoundMismatchError, RejectedError)  # These errors make a worker reconnect.

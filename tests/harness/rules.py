@@ -192,7 +192,7 @@ def delay_every_aggregate(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
     def stuck(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> TrainingAction:
         if isinstance(update, AggregateUpdate) and self.in_flight_round is None and self._needs_overlap_steps():
-            return TrainingAction.WAIT if self._is_snapshot_due(now) else TrainingAction.TRAIN
+            return TrainingAction.WAIT if self._is_capture_due(now) else TrainingAction.TRAIN
         return original(self, update, opened, now)
 
     patch.setattr(SyncSchedule, "next_action", stuck)

@@ -211,12 +211,12 @@ class SimWorker:
         self.buffers += self.rng.normal(size=self.buffers.size).astype(np.float32)
         self.session.record_step()
 
-    def take_snapshot(self) -> None:
-        """Take a snapshot for the open round, regardless of the sync schedule."""
+    def capture(self) -> None:
+        """Capture the values for the open round, regardless of the sync schedule."""
         assert self.session.try_join()
         opened = self.session.mailbox.pending_round
         assert opened is not None
-        self.model_sync._snapshot(opened)
+        self.model_sync._capture(opened)
 
     def merge(self) -> None:
         """Merge all pending updates, regardless of the sync schedule."""

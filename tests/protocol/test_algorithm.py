@@ -46,7 +46,7 @@ def run_round(run: Cluster, *, in_flight: int) -> list[tuple[np.ndarray, np.ndar
             w.step()
     before = []
     for w in run.workers:
-        w.take_snapshot()
+        w.capture()
         y = w.live.copy()
         run.run_io_callbacks(w)
         for _ in range(in_flight and int(w.rng.integers(0, in_flight + 1))):
@@ -78,7 +78,7 @@ def test_delay_corrected_merge_preserves_the_mean_and_the_drift(density: float, 
         np.testing.assert_allclose(x.mean(0), z.mean(0), atol=2e-5)
         indices = last_round_indices(run)
         drift = (z - y)[:, indices]
-        # The merge removes all disagreement up to the snapshot, so only the drift since then remains.
+        # The merge removes all disagreement up to the contribution, so only the drift since then remains.
         np.testing.assert_allclose((x - x.mean(0))[:, indices], drift - drift.mean(0), atol=2e-5)
 
 
@@ -200,7 +200,7 @@ def test_buffers_are_averaged_unquantized_and_overwritten() -> None:
         for w in run.workers:
             w.step()
             w.buffers = w.rng.normal(size=4).astype(np.float32)
-            w.take_snapshot()
+            w.capture()
         sent_buffers = [w.buffers.copy() for w in run.workers]
         for w in run.workers:
             w.buffers = w.buffers + 7  # Buffers have no delay correction, so this change is lost.

@@ -257,7 +257,7 @@ def test_worker_raises_on_nan_weights_before_sending() -> None:
     run.drain()
     worker = run.workers[0]
     worker.live[:] = np.nan
-    worker.take_snapshot()
+    worker.capture()
     with pytest.raises(NonFiniteError, match="nothing was sent"):
         run.run_io_callbacks(worker)
     assert worker.engine.contribution_log.sent == 0

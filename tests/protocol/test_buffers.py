@@ -91,7 +91,7 @@ def test_unchanged_buffers_are_sent_only_in_full_snapshots() -> None:
                 worker.step()
                 before[:3] = worker.buffers[:3]
                 worker.buffers = before
-                worker.take_snapshot()
+                worker.capture()
                 run.run_io_callbacks(worker)
             run.drain()
 

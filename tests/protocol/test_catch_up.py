@@ -175,7 +175,7 @@ def test_queued_catch_up_update_is_not_changed_by_later_rounds() -> None:
     kept = waiting.values[0].clone()
     for _ in range(3):
         if regular.open is not None:
-            regular.take_snapshot()
+            regular.capture()
         run.run_io_callbacks(regular)
         run.drain()
     assert waiting.values[0].equal(kept)

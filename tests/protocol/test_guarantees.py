@@ -172,7 +172,7 @@ def disable_overlap(patch: Patch) -> None:
 
 
 def disable_prefetch(patch: Patch) -> None:
-    """Make workers contribute only at a step boundary, and not from a staged snapshot."""
+    """Make workers contribute only at a step boundary, and not from staged values."""
     patch.setattr(Communicator, "enable_prefetch", lambda *_: None)
 
 

@@ -21,7 +21,7 @@ def one_round(run: Cluster) -> None:
         w.merge()
         if w.open is not None and not w.open.contributed:
             w.step()
-            w.take_snapshot()
+            w.capture()
             w.run_io_callbacks()
     run.drain()
 
@@ -83,7 +83,7 @@ def test_interrupted_resync_is_repeated_on_the_next_stream(when: str) -> None:
     other = run.workers[1]
     for w in run.workers:
         w.step()
-        w.take_snapshot()
+        w.capture()
         w.run_io_callbacks()
     while victim.stream is not None and not any(isinstance(m, ResyncRequest) for m in victim.stream.up):
         run.drain(other)

@@ -79,7 +79,7 @@ def test_partly_included_contribution_subtracts_only_the_included_buckets() -> N
     for w in run.workers:
         for _ in range(3):
             w.step()
-        w.take_snapshot()
+        w.capture()
         run.run_io_callbacks(w)
     assert run.machine.current_round is not None
     assert len(run.machine.current_round.buckets) == num_buckets  # 8 coordinates, 3 per bucket.

@@ -488,7 +488,7 @@ def test_straggler_ends_with_the_global_model_after_several_final_rounds() -> No
 
 
 def test_worker_with_slow_first_steps_is_not_demoted() -> None:
-    """A worker stages no snapshot until it knows its step time. Its empty contributions are no evidence either."""
+    """A worker stages no values until it knows its step time. Its empty contributions are no evidence either."""
     automatic = {"selection": None, "local_steps": None}
     server = ScriptedServer(
         num_parameters=64,

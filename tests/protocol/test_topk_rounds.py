@@ -349,7 +349,7 @@ def contribute_to_first_round(run: Cluster) -> SimWorker:
     run.drain()
     for worker in run.workers:
         worker.step()
-        worker.take_snapshot()
+        worker.capture()
         run.run_io_callbacks(worker)
     for worker in run.workers:
         while worker.stream is not None and worker.stream.up:
@@ -465,7 +465,7 @@ def test_update_reports_the_coordinates_whose_progress_was_sent() -> None:
     run.drain()
     for progress, covers in ((D, "selection"), (K - 1, "everything")):
         first.live[:progress] += 1.0
-        first.take_snapshot()
+        first.capture()
         run.run_io_callbacks(first)
         run.drain()
         update = first.updates[-1]

@@ -76,17 +76,17 @@ class WorkerMetrics(Collector):
             "merge_seconds", "Time that the merge of a round blocked the training thread.", MERGE_SECONDS_BUCKETS
         )
         self._overlap_steps = histogram(
-            "overlap_steps", "Steps from a contribution's snapshot to the merge of its round.", STEP_COUNT_BUCKETS
+            "overlap_steps", "Steps from a contribution to the merge of its round.", STEP_COUNT_BUCKETS
         )
         self._local_steps = histogram(
-            "local_steps", "Steps from the previous merge to a contribution's snapshot.", STEP_COUNT_BUCKETS
+            "local_steps", "Steps from the previous merge to a contribution.", STEP_COUNT_BUCKETS
         )
         self.record_step = self._step_seconds.observe
 
     def record_round(self, record: RoundRecord) -> None:
         """Add a merged round to the histograms. Pass this method to `loscar.join` as `on_round`."""
         self._merge_seconds.observe(record.merge_s)
-        if record.snapshot_s is not None:
+        if record.captured_s is not None:
             self._overlap_steps.observe(record.overlap_steps)
             self._local_steps.observe(record.local_steps)
 

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 class RoundRecord:
     """Timing and traffic of one merged round, as passed to the `on_round` callback of `loscar.join`.
 
-    In a round, the worker copies some of its weights (the snapshot), sends them, keeps training, and later merges the
-    server's aggregate into its model. Points in time are seconds since the start of the run.
+    In a round, the worker captures some of its weights, sends them as its contribution, keeps training, and later
+    merges the server's aggregate into its model. Points in time are seconds since the start of the run.
 
     Attributes:
         round: Number of the round, starting at 1.
         kind: Type of the round in lower case, such as "train" or "final".
         steps: Total number of optimizer steps that this worker had taken at the merge.
-        local_steps: Steps between the previous merge and the snapshot, or 0 if there was no snapshot.
-        overlap_steps: Steps between the snapshot and the merge, or 0 if there was no snapshot.
-        snapshot_s: Time of the snapshot, or None if the worker took none for this round.
+        local_steps: Steps between the previous merge and the contribution, or 0 if there was no contribution.
+        overlap_steps: Steps between the contribution and the merge, or 0 if there was no contribution.
+        captured_s: Time at which the weights were captured, or None if there was no contribution.
         received_s: Time at which the aggregate was ready to be merged.
         merged_s: Time at which the merge was complete.
         merge_s: Seconds for which the merge blocked the training thread.
@@ -46,7 +46,7 @@ class RoundRecord:
     steps: int
     local_steps: int
     overlap_steps: int
-    snapshot_s: float | None
+    captured_s: float | None
     received_s: float
     merged_s: float
     merge_s: float

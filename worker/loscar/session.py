@@ -152,7 +152,7 @@ class Session:
                 servers.disable_merge_time_budget()  # Every time slice would cost a broadcast of the model.
             servers.connect(WaitLogger(servers).log_if_due)
             servers.start_training(overrides)
-            self._synchronize()  # With `local_steps=0`, the first snapshot is due before the first step.
+            self._synchronize()  # With `local_steps=0`, the first contribution is due before the first step.
 
         try:
             self._call("join", join)

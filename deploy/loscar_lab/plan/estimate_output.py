@@ -184,7 +184,7 @@ def _table(plan: RunEstimate) -> Table:
         row("stragglers", f"{plan.num_stragglers} of {n} workers, whose links are too slow for synchronous rounds")
     row(
         "staleness",
-        f"{_format_range(c.overlap_steps for c in plan.synchronous_profiles)} steps from a snapshot to its merge",
+        f"{_format_range(c.overlap_steps for c in plan.synchronous_profiles)} steps from a contribution to its merge",
     )
     idle = max(c.idle_fraction for c in plan.profiles)
     row("idle", f"{idle:.1%} of the time" if idle else "never")

@@ -327,10 +327,10 @@ def estimate_run(scenario: ClusterScenario) -> RunEstimate:
         profiles.append(profile)
         if not profile.is_straggler:
             records = [merge.record for merge in merged[-MEASURED_ROUNDS // 2 :]]
-            since_snapshot_s = fmean(record.received_s - (record.snapshot_s or 0.0) for record in records)
-            # With an automatic schedule, a snapshot is taken early and then waits for its round to open.
+            since_capture_s = fmean(record.received_s - (record.captured_s or 0.0) for record in records)
+            # With an automatic schedule, values are captured early and then wait for their round to open.
             flights_s.append(
-                min(since_snapshot_s, profile.round_s - (0.0 if config.has_fixed_sync_schedule else tuner.pause_s))
+                min(since_capture_s, profile.round_s - (0.0 if config.has_fixed_sync_schedule else tuner.pause_s))
             )
     return RunEstimate(
         scenario,
@@ -384,4 +384,4 @@ def _start_and_final_seconds(scenario: ClusterScenario) -> tuple[float, float]:
     config = RunConfig(rounds=1, local_steps=1, selection=SelectionKind.ALL, wire_dtype=wire_dtype)
     result, merges = _simulate(scenario, groups, config, identical_models=False)
     finals = [[merge.record for merge in merged if merge.record.kind == "final"] for merged in merges]
-    return result.started_s, max(records[-1].merged_s - (records[0].snapshot_s or 0.0) for records in finals)
+    return result.started_s, max(records[-1].merged_s - (records[0].captured_s or 0.0) for records in finals)

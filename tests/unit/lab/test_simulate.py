@@ -61,7 +61,7 @@ def test_output_is_a_run_directory(tmp_path: Path, capsys: pytest.CaptureFixture
         assert (rounds[-1]["bytes_up"], rounds[-1]["steps"]) == (result["bytes_up"], result["steps"])
         assert result["contributions"]["included"] == sum(r["included"] for r in rounds)
         for r in rounds:
-            assert r["snapshot_s"] <= r["received_s"] <= r["merged_s"]
+            assert r["captured_s"] <= r["received_s"] <= r["merged_s"]
     assert main(["evaluate", str(out), "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {key: summary[key] for key in ("loss", "accuracy")}
     assert main([*TINY, "--output", str(out)]) == 3

@@ -105,14 +105,14 @@ def test_reassigned_parameter_data_is_reattached_with_its_values(module: Mixed) 
     reassign_data()
     with view.swap_values(np.zeros(before.size, np.float32), view.read_buffers()):
         assert not plain_vector(module).any()
-    snapshot = HostCopy(before.size, ArrayPool())
-    for _ in view.gather_incrementally(view.select(None), snapshot):
+    captured = HostCopy(before.size, ArrayPool())
+    for _ in view.gather_incrementally(view.select(None), captured):
         reassign_data()
     final = plain_vector(module).numpy()
     assert final.mean() > before.mean() + 3
     assert np.array_equal(view.read_parameters(), final)
     np.testing.assert_allclose(final - before, round(final[0] - before[0]), atol=0.2)
-    assert snapshot.values()[-1] == final[-1]
+    assert captured.values()[-1] == final[-1]
 
 
 def test_model_without_trainable_real_parameters_is_rejected() -> None:

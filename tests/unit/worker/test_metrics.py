@@ -25,7 +25,7 @@ RECORD = RoundRecord(
     steps=10,
     local_steps=5,
     overlap_steps=3,
-    snapshot_s=1.0,
+    captured_s=1.0,
     received_s=1.5,
     merged_s=1.6,
     merge_s=0.003,
@@ -68,7 +68,7 @@ def test_rounds_and_steps_are_recorded_in_histograms() -> None:
     metrics = WorkerMetrics()
     metrics.record_step(0.004)
     metrics.record_round(RECORD)
-    metrics.record_round(dataclasses.replace(RECORD, snapshot_s=None, local_steps=0, overlap_steps=0, merge_s=0.001))
+    metrics.record_round(dataclasses.replace(RECORD, captured_s=None, local_steps=0, overlap_steps=0, merge_s=0.001))
     scraped = scrape(metrics)
     assert scraped.value("loscar_worker_step_seconds_count") == 1
     assert scraped.value("loscar_worker_step_seconds_bucket", le="0.005") == 1

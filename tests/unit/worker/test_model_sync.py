@@ -184,7 +184,7 @@ class InMemoryCluster:
             worker.has_joined or worker.try_join()
 
 
-def test_snapshot_is_not_used_for_the_same_round_with_another_plan() -> None:
+def test_captured_values_are_not_used_for_the_same_round_with_another_plan() -> None:
     """A new server makes the open round final while the values for a sparse round are in flight."""
     bench = InMemoryCluster(1, density=0.2)
     (worker,) = bench.workers
@@ -265,8 +265,8 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     assert slow.engine.contribution_log.sent >= quick[0].engine.contribution_log.sent - 1
     assert len([waiting for waiting in slow.mailbox.updates if waiting.selection.size]) <= 4, "more than a sweep"
     assert slow.communicator._prefetcher is not None
-    assert not any(copies.values for copies in slow.communicator._prefetcher.used_snapshots.values()), (
-        "snapshots were kept after their contribution"
+    assert not any(copies.values for copies in slow.communicator._prefetcher.used_values.values()), (
+        "values were kept after their contribution"
     )
     bench.finish()
     assert max(record.overlap_steps for record in slow.records) <= 2
@@ -277,7 +277,7 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
 
 @pytest.mark.parametrize("extra_steps", [0, 1, 2])
 def test_worker_that_drains_while_a_round_waits_for_its_prefetch_loses_nothing(extra_steps: int) -> None:
-    """The wait for the staged snapshot times out while a snapshot for the same round is in flight to the event loop."""
+    """The wait for staged values times out while values for the same round are in flight to the event loop."""
     bench = InMemoryCluster(2, density=0.25, local_steps=None, wire_dtype=WireDtype.FLOAT32)
     leaver, other = bench.workers
     leaver.trained_slice = slice(0, 40)
@@ -294,7 +294,7 @@ def test_worker_that_drains_while_a_round_waits_for_its_prefetch_loses_nothing(e
         patch.setattr(leaver.communicator, "_call_soon", in_flight.append)
         leaver.advance_until_trainable()
         bench.deliver()
-    assert in_flight, "a snapshot for that round is in flight"
+    assert in_flight, "values for that round are in flight"
     for callback in in_flight:
         callback()
     for _ in range(40):
@@ -412,7 +412,8 @@ def test_large_model_ends_with_the_mean_progress(
 ) -> None:
     """Rounds cover ranges, only a few of which are prefetched, and the final rounds together cover the model.
 
-    Rounding errors in the snapshots of a very large model are not lost, whether it is merged per bucket or at once.
+    Rounding errors in the captured values of a very large model are not lost, whether it is merged per bucket or at
+    once.
     """
     monkeypatch.setattr(LoscarSgd, "elementwise", density is None)
     config = {"density": density, "local_steps": local_steps, "wire_dtype": WireDtype.FLOAT32, "selection": None}

@@ -2,7 +2,7 @@
 
 The I/O thread owns the engine (the worker's protocol state machine), and the training thread owns the model. This
 module turns the actions that the engine requests (effects) into work that the training thread can do quickly, and
-turns the model values that the training thread copies (snapshots) into messages. The training thread sees the engine
+turns the model values that the training thread captures into messages. The training thread sees the engine
 only through a locked queue (the mailbox) and the published `EngineStatus`.
 """
 
@@ -20,15 +20,15 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from loscar._sync.snapshot_prefetch import SnapshotPrefetcher, can_prefetch, canonical_round_plan
+from loscar._sync.prefetch import Prefetcher, can_prefetch, canonical_round_plan
 from loscar._sync.status import EngineStatus, TrafficCounters
 from loscar._sync.thread_mailbox import (
     CopyRequest,
+    LocalValues,
     Mailbox,
-    ModelSnapshot,
     PendingRound,
     PreparedUpdate,
-    StagedSnapshot,
+    StagedValues,
 )
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
@@ -113,7 +113,7 @@ class Communicator:
         self._clock = clock
         self._observer = observer
         self._selection_by_round: dict[int, PreparedSelection] = {}  # Only of the last round that has opened.
-        self._prefetcher: SnapshotPrefetcher | None = None
+        self._prefetcher: Prefetcher | None = None
         self._awaiting_copies: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
         self._compactor = PendingUpdateCompactor(engine, self.mailbox)
 
@@ -131,27 +131,27 @@ class Communicator:
         prefetcher = self._prefetcher
         return {} if prefetcher is None else prefetcher.prefetch_requests
 
-    def submit_snapshot(self, snapshot: ModelSnapshot) -> None:
+    def submit_values(self, captured: LocalValues) -> None:
         """Hand the model values copied for a round to the I/O thread, which encodes and sends them. Does not block."""
 
         def on_rejected() -> None:
             with self.mailbox.modify():
-                self.mailbox.rejected_round = snapshot.announcement.plan.round
+                self.mailbox.rejected_round = captured.announcement.plan.round
 
-        self._call_soon(lambda: self._contribute(snapshot, on_rejected))
+        self._call_soon(lambda: self._contribute(captured, on_rejected))
 
-    def submit_staged_snapshot(self, staged: StagedSnapshot) -> None:
+    def submit_staged_values(self, staged: StagedValues) -> None:
         """Hand the model values that were copied in advance, for rounds that may not be open yet, to the I/O thread."""
 
         def stage() -> None:
             if self._prefetcher is not None:
-                self._prefetcher.on_staged_snapshot(staged)
+                self._prefetcher.on_staged_values(staged)
 
         self._call_soon(stage)
 
     def enable_prefetch(self, sync_interval_s: float | None) -> None:
         """From the next round on, send model values that were copied in advance, so no round waits for a step."""
-        self._prefetcher = SnapshotPrefetcher(
+        self._prefetcher = Prefetcher(
             self._engine,
             self._flat_model,
             self._contribute,
@@ -246,7 +246,7 @@ class Communicator:
 
         Returns None if the mailbox has changed since `mailbox_version`, because the state would not match the model.
         """
-        self.poll_host_copies()  # Snapshots that were already taken belong to the state.
+        self.poll_host_copies()  # Values that were already captured belong to the state.
         if self.mailbox.version != mailbox_version:
             return None
         return encode_worker_state(export_worker(self._engine))
@@ -287,18 +287,18 @@ class Communicator:
         with self.mailbox.modify():
             self.mailbox.pending_round = pending
 
-    def _contribute(self, snapshot: ModelSnapshot, on_rejected: Callable[[], None] = lambda: None) -> None:
+    def _contribute(self, captured: LocalValues, on_rejected: Callable[[], None] = lambda: None) -> None:
         """Send a round's copied model values once they reach the host. Call `on_rejected` if the round has ended."""
 
         def encode_and_send() -> None:
             engine = self._engine
             messages = engine.make_contribution(
-                snapshot.announcement,
-                None if snapshot.values is None else snapshot.values.raw_values(),
-                engine.replica.buffers if snapshot.buffers is None else snapshot.buffers.values(),
-                snapshot.local_steps,
-                snapshot.overlap_steps,
-                snapshot.total_steps,
+                captured.announcement,
+                None if captured.values is None else captured.values.raw_values(),
+                engine.replica.buffers if captured.buffers is None else captured.buffers.values(),
+                captured.local_steps,
+                captured.overlap_steps,
+                captured.total_steps,
             )
             if messages is None:
                 on_rejected()
@@ -308,7 +308,7 @@ class Communicator:
             self._send(messages)
             self.publish_status()
 
-        self._call_after_copies(snapshot.host_copies, encode_and_send)
+        self._call_after_copies(captured.host_copies, encode_and_send)
 
     def _call_after_copies(self, copies: Sequence[HostCopy], callback: Callable[[], None]) -> None:
         """Call `callback` once the copies are on the host and all earlier callbacks have run.
@@ -369,7 +369,7 @@ class Communicator:
             selection = self._prefetcher.prepare_selection(plan, announcement.indexer)
         else:
             selection = self._flat_model.select(announcement.indexer)
-        # The aggregate of a top-k round has different coordinates than its snapshot.
+        # The aggregate of a top-k round has different coordinates than the captured values.
         self._selection_by_round = {} if plan.is_top_k else {plan.round: selection}
         return PendingRound(announcement, CopyRequest(selection, engine.array_pool, engine.replica_reader(plan)))
 
@@ -377,17 +377,17 @@ class Communicator:
         round_number = aggregate.plan.round
         selection = self._selection_by_round.get(round_number) or self._flat_model.select(aggregate.indices)
         update = _without_arrays(aggregate)
-        staged = None if self._prefetcher is None else self._prefetcher.used_snapshots.get(round_number)
+        staged = None if self._prefetcher is None else self._prefetcher.used_values.get(round_number)
         if terms := self._encoded_merge_terms(aggregate):
-            return PreparedUpdate(update, now, selection, encoded_terms=terms, staged_snapshot=staged)
+            return PreparedUpdate(update, now, selection, encoded_terms=terms, staged_values=staged)
         merge = self._compute_merge(aggregate)
         if merge is None:
-            return PreparedUpdate(update, now, EMPTY_SELECTION, staged_snapshot=staged)
+            return PreparedUpdate(update, now, EMPTY_SELECTION, staged_values=staged)
         values = self._flat_model.split_by_segment(selection, merge.values)
         if merge.keep and self._engine.memory_policy.stages_in_bfloat16:
             # The rounding error is not lost: it becomes part of the worker's unsent progress.
             values = [empty_bfloat16(tensor.numel(), self._engine.array_pool).copy_(tensor) for tensor in values]
-        return PreparedUpdate(update, now, selection, values, merge.keep, merge.distance, staged_snapshot=staged)
+        return PreparedUpdate(update, now, selection, values, merge.keep, merge.distance, staged_values=staged)
 
     def _encoded_merge_terms(self, aggregate: AggregateUpdate) -> list[tuple[float, EncodedVector]]:
         """Return the delay-corrected merge as signed payloads to add, or nothing if the round needs another merge.

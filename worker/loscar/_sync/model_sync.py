@@ -1,7 +1,7 @@
 """The training thread's side of model synchronization with one server.
 
 Between two optimizer steps, `ModelSync` merges the updates that the I/O thread has queued into the model, and copies
-the parameters that the open round averages (a snapshot) when that is due. It never blocks: it returns
+the parameters that the open round averages when that is due. It never blocks: it returns
 `TrainingAction.WAIT`, and its caller waits.
 """
 
@@ -17,10 +17,10 @@ import numpy as np
 from torch import Tensor
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.model_snapshots import SnapshotCopier
 from loscar._sync.round_reporter import RoundReporter, SessionHooks
 from loscar._sync.thread_mailbox import PendingRound, PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
+from loscar._sync.value_capture import ValueCapturer
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import copy_to_device
 from loscar_core.errors import ConfigError
@@ -108,7 +108,7 @@ class UnsentProgressTracker:
     def is_drained(self) -> bool:
         return not self._unsent.any()
 
-    def on_snapshot_resolved(self, aggregate: AggregateUpdate | None) -> None:
+    def on_contribution_resolved(self, aggregate: AggregateUpdate | None) -> None:
         """Mark the parameters that were uploaded last as sent, if the round's average includes the complete upload."""
         if self.in_flight is not None and aggregate is not None and aggregate.fully_included:
             self._unsent[self.in_flight if aggregate.covered_indexer is None else aggregate.covered_indexer] = False
@@ -135,7 +135,7 @@ class ModelSync:
     ) -> None:
         self.communicator = communicator
         self.mailbox = communicator.mailbox
-        self.copier = SnapshotCopier(flat_model, communicator, stats)
+        self.copier = ValueCapturer(flat_model, communicator, stats)
         self.time_budget = MergeTimeBudget(stats.clock)
         self.round = 0
         self.finished = False
@@ -243,7 +243,7 @@ class ModelSync:
                 self.finished = True
                 break
             if rejected_round is not None:
-                schedule.on_snapshot_rejected(rejected_round)
+                schedule.on_capture_rejected(rejected_round)
             if prepared is None and self.communicator.status.run_finished:
                 return TrainingAction.WAIT, version  # The final model is on its way and would overwrite further steps.
             update = None if prepared is None else prepared.update
@@ -254,9 +254,9 @@ class ModelSync:
                     break
                 case TrainingAction.MERGE:
                     self._merge_in_progress = self._merge_next_update()
-                case TrainingAction.SNAPSHOT:
+                case TrainingAction.CAPTURE:
                     assert pending is not None
-                    self._snapshot(pending)
+                    self._capture(pending)
                 case TrainingAction.WAIT:
                     return TrainingAction.WAIT, version
         self.time_budget.step_started_s = clock()
@@ -283,13 +283,13 @@ class ModelSync:
                     return self.mailbox.version
             self._merge_in_progress = self._merge_next_update()
 
-    def _snapshot(self, pending: PendingRound) -> None:
+    def _capture(self, pending: PendingRound) -> None:
         with self.mailbox.condition:
             if self.mailbox.pending_round is pending:
                 self.mailbox.pending_round = None
-        self.copier.take_snapshot(pending, self.schedule)
-        self._reporter.record_snapshot(self.schedule.steps_since_merge)
-        self.schedule.on_snapshot(pending.announcement.plan)
+        self.copier.capture(pending, self.schedule)
+        self._reporter.record_capture(self.schedule.steps_since_merge)
+        self.schedule.on_capture(pending.announcement.plan)
         if self._drain is not None:
             self._drain.in_flight = pending.announcement.indexer
 
@@ -323,7 +323,7 @@ class ModelSync:
                     self.communicator.status.name,
                 )
             case ContributionsResolved(round_number):
-                self._resolve_snapshot(round_number)
+                self._resolve_contribution(round_number)
         if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
             self.copier.save_buffers()
             self._flat_model.buffers.load(update.buffers, only_changed=True)
@@ -354,21 +354,21 @@ class ModelSync:
         if overwrites:
             model.shadow_weights.reset_to_model(model.storages)
 
-    def _resolve_snapshot(self, round_number: int, aggregate: AggregateUpdate | None = None) -> bool:
+    def _resolve_contribution(self, round_number: int, aggregate: AggregateUpdate | None = None) -> bool:
         """Record that all rounds up to `round_number` have ended. Return whether an upload awaited their result."""
         was_in_flight = self.schedule.on_round_resolved(round_number, self.stats.clock())
         if was_in_flight and self._drain is not None:
-            self._drain.on_snapshot_resolved(aggregate)
+            self._drain.on_contribution_resolved(aggregate)
         return was_in_flight
 
     def _finish_round(self, prepared: PreparedUpdate, aggregate: AggregateUpdate, merge_started_s: float) -> None:
         """Update the step counts after a round's average was merged into the model, and call the user's callbacks."""
-        has_snapshot = aggregate.contributed and self._resolve_snapshot(aggregate.plan.round, aggregate)
-        staged = prepared.staged_snapshot
+        has_contribution = aggregate.contributed and self._resolve_contribution(aggregate.plan.round, aggregate)
+        staged = prepared.staged_values
         if staged is not None:
             self.schedule.last_overlap_steps = self.stats.steps - staged.steps
-            self._reporter.record_staged_snapshot(staged)
-        overlap_steps = self.schedule.last_overlap_steps if has_snapshot else None
+            self._reporter.record_staged_values(staged)
+        overlap_steps = self.schedule.last_overlap_steps if has_contribution else None
         merge_s = self.stats.clock() - merge_started_s
         self._reporter.report(prepared, self.communicator.status, overlap_steps, merge_s)
 

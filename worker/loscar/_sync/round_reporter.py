@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from loscar._sync.status import EngineStatus
-from loscar._sync.thread_mailbox import PreparedUpdate, StagedSnapshot
+from loscar._sync.thread_mailbox import PreparedUpdate, StagedValues
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import SyncObserver
 from loscar.round_record import RoundRecord
@@ -32,20 +32,20 @@ class RoundReporter:
     def __init__(self, stats: TrainingStats, on_round: Callable[[RoundRecord], None] | None) -> None:
         self._stats = stats
         self._on_round = on_round
-        self._snapshot_s: float | None = None
+        self._captured_s: float | None = None
         self._local_steps = 0
-        self._steps_at_staged_snapshot = 0
+        self._steps_at_staged_values = 0
 
-    def record_snapshot(self, local_steps: int) -> None:
+    def record_capture(self, local_steps: int) -> None:
         """Record that parameters were just copied for a round, `local_steps` steps after the previous merge."""
         self._local_steps = local_steps
-        self._snapshot_s = self._stats.elapsed_s
+        self._captured_s = self._stats.elapsed_s
 
-    def record_staged_snapshot(self, staged: StagedSnapshot) -> None:
+    def record_staged_values(self, staged: StagedValues) -> None:
         """Record the time and step count at which the parameters for the round being merged were copied in advance."""
-        self._snapshot_s = staged.elapsed_s
-        self._local_steps = max(0, staged.steps - self._steps_at_staged_snapshot)
-        self._steps_at_staged_snapshot = staged.steps
+        self._captured_s = staged.elapsed_s
+        self._local_steps = max(0, staged.steps - self._steps_at_staged_values)
+        self._steps_at_staged_values = staged.steps
 
     def report(self, merged: PreparedUpdate, status: EngineStatus, overlap_steps: int | None, merge_s: float) -> None:
         """Call the user's callback for a round whose average was just merged into the model.
@@ -60,14 +60,14 @@ class RoundReporter:
         stats = self._stats
         waits = stats.pop_waits()
         if self._on_round is not None:
-            has_snapshot = overlap_steps is not None
+            has_contribution = overlap_steps is not None
             record = RoundRecord(
                 round=plan.round,
                 kind=plan.kind.name.lower(),
                 steps=stats.steps,
-                local_steps=self._local_steps if has_snapshot else 0,
+                local_steps=self._local_steps if has_contribution else 0,
                 overlap_steps=overlap_steps or 0,
-                snapshot_s=self._snapshot_s if has_snapshot else None,
+                captured_s=self._captured_s if has_contribution else None,
                 received_s=stats.elapsed_at(merged.ready_s),
                 merged_s=stats.elapsed_s,
                 merge_s=merge_s,

@@ -48,7 +48,7 @@ class PendingRound:
 
 
 @dataclass(frozen=True, slots=True)
-class ModelSnapshot:
+class LocalValues:
     """The model values that the worker sends for one round. A GPU may still be copying them to the host.
 
     Attributes:
@@ -74,7 +74,7 @@ class ModelSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class StagedSnapshot:
+class StagedValues:
     """Model values that were copied between two steps for rounds that may not be open yet.
 
     Attributes:
@@ -115,7 +115,7 @@ class PreparedUpdate:
         dtypes: For a catch-up, the model's dtype for each tensor in `values`.
         encoded_terms: Pairs of a sign (1 or -1) and a vector in its wire dtype. If there are any, the update adds these
             terms to the model in order, and `values` is empty.
-        staged_snapshot: The advance copy of the parameters that this worker sent for the round, if any.
+        staged_values: The advance copy of the parameters that this worker sent for the round, if any.
     """
 
     update: ModelUpdate
@@ -127,7 +127,7 @@ class PreparedUpdate:
     old_replica: Sequence[Tensor] = ()
     dtypes: Sequence[torch.dtype] = ()
     encoded_terms: Sequence[tuple[float, EncodedVector]] = ()
-    staged_snapshot: StagedSnapshot | None = None
+    staged_values: StagedValues | None = None
 
     def replica_and_delta(self, segment_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
         """For a catch-up on missed rounds, return the global model's old values and their change, in float32.

@@ -1,8 +1,8 @@
 """Postpones work until the backward pass has ended, for optimizers that step from gradient hooks.
 
 During a backward pass, autograd still needs the weights and buffers of the forward pass, and only some parameters have
-been updated. Joining, snapshots and merges must therefore wait. The postponed work runs before `backward()` returns, in
-the thread that completes the pass, and `backward()` raises its errors.
+been updated. Joining, contributions and merges must therefore wait. The postponed work runs before `backward()`
+returns, in the thread that completes the pass, and `backward()` raises its errors.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests of `WorkerStateMachine` with invalid server messages and with snapshots from the training thread."""
+"""Tests of `WorkerStateMachine` with invalid server messages and with values from the training thread."""
 
 from __future__ import annotations
 
@@ -131,13 +131,13 @@ def engine_plan() -> Any:
     return plan_module.RoundPlan(3, RoundKind.TRAIN, SelectionKind.ALL, 40, WireDtype.FLOAT32)
 
 
-def test_snapshot_is_discarded_if_the_round_was_announced_again() -> None:
-    """The training thread takes the snapshot. Before it arrives, the round may reopen on a different replica."""
+def test_captured_values_are_discarded_if_the_round_was_announced_again() -> None:
+    """The training thread captures the values. Before they arrive, the round may reopen on a different replica."""
     run = make_cluster(2, density=1.0)
     run.drain()
     worker = run.workers[0]
     worker.step()
-    worker.take_snapshot()
+    worker.capture()
     run.cut(worker)
     run.connect(worker)
     run.drain()
@@ -147,7 +147,7 @@ def test_snapshot_is_discarded_if_the_round_was_announced_again() -> None:
     run.check_end()
 
 
-def test_late_or_duplicate_snapshot_is_not_sent() -> None:
+def test_late_or_duplicate_values_are_not_sent() -> None:
     run = make_cluster(1, density=1.0)
     run.drain()
     worker = run.workers[0]

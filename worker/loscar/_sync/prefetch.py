@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
-from loscar._sync.thread_mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
+from loscar._sync.thread_mailbox import CopyRequest, LocalValues, PendingRound, StagedValues
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import PreparedSelection
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan
@@ -22,10 +22,10 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 MIN_ROUNDS_PER_STEP_TO_PREFETCH = 0.15
 """Minimum rate of rounds at which copies are made for future rounds. At lower rates most copies would go unused."""
 
-INITIAL_SNAPSHOT_TIMEOUT_S = 1.0
+INITIAL_CAPTURE_TIMEOUT_S = 1.0
 """How long a round waits for the current step to end while the duration of a step is still unknown."""
 
-MIN_SNAPSHOT_TIMEOUT_S = 0.05
+MIN_CAPTURE_TIMEOUT_S = 0.05
 """Lower limit of that wait once the duration of a step is known."""
 
 
@@ -58,7 +58,7 @@ class RoundRateEstimator:
     def __init__(self) -> None:
         self._rounds_since_step = 0
         self._rounds_per_step = 0.0
-        self._step_s = INITIAL_SNAPSHOT_TIMEOUT_S / 2
+        self._step_s = INITIAL_CAPTURE_TIMEOUT_S / 2
 
     def record_round(self) -> None:
         self._rounds_since_step += 1
@@ -78,17 +78,17 @@ class RoundRateEstimator:
         """Number of future rounds to copy values for, enough to last through the next step."""
         return 0 if self._rounds_per_step < MIN_ROUNDS_PER_STEP_TO_PREFETCH else int(self._rounds_per_step) + 2
 
-    def snapshot_timeout_s(self, steps_per_copy: int) -> float:
+    def capture_timeout_s(self, steps_per_copy: int) -> float:
         """Return how long an open round may wait for a copy of the parameters that takes `steps_per_copy` steps.
 
         The result is 0 if rounds are frequent compared to optimizer steps.
         """
         if self._rounds_per_step >= MIN_ROUNDS_PER_STEP_TO_PREFETCH:
             return 0.0
-        return max(MIN_SNAPSHOT_TIMEOUT_S, (1 + steps_per_copy) * self._step_s)
+        return max(MIN_CAPTURE_TIMEOUT_S, (1 + steps_per_copy) * self._step_s)
 
 
-class SnapshotPrefetcher:
+class Prefetcher:
     """Decides which parameters the training thread copies in advance, and sends them when their round opens.
 
     Args:
@@ -100,20 +100,20 @@ class SnapshotPrefetcher:
     Attributes:
         prefetch_requests: The coordinates to copy after the current step. Replaced, never modified, because the
             training thread reads it.
-        used_snapshots: For each recent round number, the step counts and time of the copy that was sent.
+        used_values: For each recent round number, the step counts and time of the copy that was sent.
     """
 
     def __init__(
         self,
         engine: WorkerStateMachine,
         flat_model: FlatModel,
-        contribute: Callable[[ModelSnapshot], None],
+        contribute: Callable[[LocalValues], None],
         defer_to_training_thread: Callable[[PendingRound], None],
         call_later: Callable[[float, Callable[[], None]], object],
         sync_interval_s: float | None,
     ) -> None:
         self.prefetch_requests: dict[RoundPlan, CopyRequest] = {}
-        self.used_snapshots: dict[int, StagedSnapshot] = {}
+        self.used_values: dict[int, StagedValues] = {}
         self._engine = engine
         self._flat_model = flat_model
         self._num_parameters = flat_model.layout.num_parameters
@@ -123,7 +123,7 @@ class SnapshotPrefetcher:
         self._sync_interval_s = sync_interval_s
         self._open_round: PendingRound | None = None  # None if the round was deferred to the training thread.
         self._awaiting_copy: RoundOpened | None = None  # The open round, while its contribution is due but unsent.
-        self._staged: StagedSnapshot | None = None
+        self._staged: StagedValues | None = None
         self._missed_updates: list[_MissedUpdate] = []  # The updates that `_staged` lacks.
         self._selections: dict[RoundPlan, PreparedSelection] = {}
         self._rate = RoundRateEstimator()
@@ -169,7 +169,7 @@ class SnapshotPrefetcher:
             self._missed_updates.append(_MissedUpdate(sequence_number, None))
         self.cancel_round()
 
-    def on_staged_snapshot(self, staged: StagedSnapshot) -> None:
+    def on_staged_values(self, staged: StagedValues) -> None:
         """Store parameters that the training thread has copied in advance, and send them if a round is waiting."""
         previous, self._staged = self._staged, staged
         if previous is not None and staged.steps > previous.steps:
@@ -191,13 +191,11 @@ class SnapshotPrefetcher:
             return
         self._awaiting_copy = None if announcement.contributed else announcement
         self._rate.record_round()
-        self.used_snapshots = {
-            number: staged for number, staged in self.used_snapshots.items() if number >= plan.round - 1
-        }
+        self.used_values = {number: staged for number, staged in self.used_values.items() if number >= plan.round - 1}
         self._contribute_if_staged()
         self._request_copies(plan)
         steps_per_copy = 1 if self._staged is None else self._staged.num_step_boundaries
-        self._call_later(self._rate.snapshot_timeout_s(steps_per_copy), lambda: self._on_timeout(announcement))
+        self._call_later(self._rate.capture_timeout_s(steps_per_copy), lambda: self._on_timeout(announcement))
 
     def _on_timeout(self, announcement: RoundOpened) -> None:
         """Send an empty update if no parameters were copied in time, so that a long step does not delay the round."""
@@ -206,10 +204,10 @@ class SnapshotPrefetcher:
         self._awaiting_copy = None
         staged = self._staged
         if staged is None:
-            self._contribute(ModelSnapshot(announcement, None, None, local_steps=0, overlap_steps=0, total_steps=0))
+            self._contribute(LocalValues(announcement, None, None, local_steps=0, overlap_steps=0, total_steps=0))
             return
-        self.used_snapshots[announcement.plan.round] = replace(staged, values={})
-        self._contribute(ModelSnapshot(announcement, None, staged.buffers, 0, staged.overlap_steps, staged.steps))
+        self.used_values[announcement.plan.round] = replace(staged, values={})
+        self._contribute(LocalValues(announcement, None, staged.buffers, 0, staged.overlap_steps, staged.steps))
 
     def _contribute_if_staged(self) -> None:
         """Send the parameters for the waiting round if an up-to-date copy of them was made in advance."""
@@ -222,15 +220,15 @@ class SnapshotPrefetcher:
         is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in missed_plans)
         if is_outdated or plan not in staged.values:
             return
-        previous_steps = max((used.steps for used in self.used_snapshots.values()), default=staged.steps)
+        previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
         self._awaiting_copy = None
-        self.used_snapshots[announcement.plan.round] = replace(staged, values={})
+        self.used_values[announcement.plan.round] = replace(staged, values={})
         # If these coordinates were in a round since the copy was made, the copy holds no new progress.
         values = None if plan in missed_plans else staged.values[plan]
         staged.values[plan] = None  # The contribution takes over the memory.
         local_steps = staged.steps - previous_steps
         self._contribute(
-            ModelSnapshot(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
+            LocalValues(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
         )
 
     def _request_copies(self, plan: RoundPlan) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.thread_mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
+from loscar._sync.thread_mailbox import CopyRequest, LocalValues, PendingRound, StagedValues
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
@@ -13,8 +13,8 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.sync_schedule import SyncSchedule
 
 
-class SnapshotCopier:
-    """Copies the parameters that a round averages (a snapshot) out of the model, and hands them to the I/O thread."""
+class ValueCapturer:
+    """Copies the parameters that a round averages out of the model, and hands them to the I/O thread."""
 
     def __init__(self, flat_model: FlatModel, communicator: Communicator, stats: TrainingStats) -> None:
         self._flat_model = flat_model
@@ -44,12 +44,12 @@ class SnapshotCopier:
         self._has_fresh_buffers = False
         self._saved_buffers = None
 
-    def take_snapshot(self, pending: PendingRound, schedule: SyncSchedule) -> None:
+    def capture(self, pending: PendingRound, schedule: SyncSchedule) -> None:
         """Copy the buffers and the parameters that the open round averages, and hand them to the I/O thread."""
         values, copying = self._start_copy(pending.request, lambda: False)
         for _ in copying:
             pass
-        snapshot = ModelSnapshot(
+        captured = LocalValues(
             pending.announcement,
             values=values,
             buffers=self._take_buffers(),
@@ -57,7 +57,7 @@ class SnapshotCopier:
             overlap_steps=schedule.last_overlap_steps,
             total_steps=self._stats.steps,
         )
-        self._communicator.submit_snapshot(snapshot)
+        self._communicator.submit_values(captured)
 
     def prefetch(self, time_slice_s: float, schedule: SyncSchedule, *, is_merging: bool) -> None:
         """Copy the parameters that the I/O thread has requested for upcoming rounds, for at most `time_slice_s`."""
@@ -93,7 +93,7 @@ class SnapshotCopier:
                 break
             copies[plan], copying = self._start_copy(request, lambda: len(requests) == 1 and is_past_deadline())
             yield from copying
-        staged = StagedSnapshot(
+        staged = StagedValues(
             values=copies,
             buffers=self._take_buffers(),
             num_merged=num_merged,
@@ -102,7 +102,7 @@ class SnapshotCopier:
             elapsed_s=self._stats.elapsed_s,
             num_step_boundaries=self._num_step_boundaries,
         )
-        self._communicator.submit_staged_snapshot(staged)
+        self._communicator.submit_staged_values(staged)
 
     def _start_copy(self, request: CopyRequest, should_pause: Callable[[], bool]) -> tuple[HostCopy, Iterator[None]]:
         """Return an empty copy for a round's values, and an iterator that fills it and yields if `should_pause`."""
