@@ -45,8 +45,9 @@ DATA = (
 ERRORS = """AuthenticationError ConfigError ConnectError InterruptedRunError LoscarError ModelChangedError
 NonFiniteError DivergedError ProtocolError RejectedError ReplicaDivergedError RunFinishedError ServerLostError
 SessionFailedError SupersededError VersionMismatchError ModelMismatchError RunMismatchError ProxyError"""
+API = "NetworkOptions RoundRecord Session SessionStatus attach join lr_scheduler"
 EXPORTED = {
-    "loscar": {"RoundRecord", "Session", "attach", "join", "lr_scheduler", *ERRORS.split()},
+    "loscar": {*API.split(), *ERRORS.split()},
     "loscar_core": {"PROTOCOL_VERSION"},
 }
 SESSION = {"all_reduce", "close", "finished", "state_dict", "step", "stop_run"}
@@ -67,7 +68,7 @@ def test_documented_session_members_exist() -> None:
     pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").rglob("*.md"))
     named = set(re.findall(r"`session\.(\w+)", pages)) - {"py"}
     assert {"step", "state_dict", "all_reduce"} <= named
-    attributes = {"finished", "name", "slot", "steps"}  # Instance attributes.
+    attributes = {"internals"}  # Instance attributes.
     missing = {name for name in SESSION | named if not hasattr(loscar.Session, name)}
     assert missing <= attributes
 
