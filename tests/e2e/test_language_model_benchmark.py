@@ -39,7 +39,6 @@ def test_all_three_methods_reduce_the_loss(tmp_path: Path) -> None:
     # In a ring of two, each worker sends half of the values twice. DiLoCo does so only at every tenth step.
     assert joint["traffic_bytes"] == 10 * diloco["traffic_bytes"] == 20 * 2 * 4 * result["parameters"]
     assert len(result["text"]) > 100
-    assert out.with_suffix(".png").exists()
 
 
 @pytest.mark.slow

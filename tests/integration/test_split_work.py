@@ -140,7 +140,7 @@ def test_restarted_server_continues_at_the_saved_position(processes: Processes, 
     flags += "--checkpoint-every", "200ms", "--recovery-timeout", "1s"
     server = processes.server(*flags)
     worker = Fleet(processes, server, "epochs", tmp_path).start("first", 0.2)
-    wait_until(lambda: (status_of(server.address).progress or 0) > 0.3, "a third is trained", WORKER_DEADLINE_S)
+    wait_until(lambda: (status_of(server.address).progress or 0) > 0.5, "half is trained", WORKER_DEADLINE_S)
     for process in descendants(worker.pid):
         process.send_signal(signal.SIGKILL)
     server.signal(signal.SIGTERM)

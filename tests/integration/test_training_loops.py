@@ -252,7 +252,7 @@ def train_without_session(model: nn.Module, seed: int, loop: Loop, steps: int) -
 def test_single_worker_run_matches_the_loop_without_a_session(processes: Processes, case: Case) -> None:
     expected, model = case.model(0), case.model(0)
     before = vector(model)
-    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1", "--outer-step", "off")
     session = train_in_run(server, model, 1, case.loop, "w", model)
     assert session.steps >= STEPS
     assert session.status.contributions["included"] == ROUNDS + 1

@@ -248,6 +248,9 @@ def test_guarantee_holds_under_the_memory_policy(
     if guarantee in (disconnection_loses_no_contributions, server_crash_loses_no_contributions):
         # The audit does not model the rounding of merges that are staged in bfloat16.
         monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
+    if guarantee is single_worker_matches_plain_training:
+        # The run has only a few sweeps, so int4 in its final rounds would change the model by 4% of its training.
+        monkeypatch.setattr("loscar_core.protocol.model_size_policy.MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL", 8)
     guarantee(0)
 
 

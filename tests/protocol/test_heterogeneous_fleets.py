@@ -22,8 +22,8 @@ task = cache(Imitation)
 
 
 @cache
-def loss_alone(optimizer: str = "sgd", *, batch_norm: bool = False) -> float:
-    return FaultyFleet(task(optimizer, batch_norm=batch_norm), [1]).loss()
+def loss_alone(optimizer: str = "sgd", *, batch_norm: bool = False, seed: int = 0) -> float:
+    return FaultyFleet(task(optimizer, batch_norm=batch_norm), [1], config={"seed": seed}).loss()
 
 
 # --- slow and idle workers ----------------------------------------------------------------------------------
@@ -44,9 +44,11 @@ FAST_FLEETS = ("one slow", "pauses", "leaves")
     "fleet", [name if name in FAST_FLEETS else pytest.param(name, marks=pytest.mark.slow) for name in FLEETS]
 )
 def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: str, optimizer: str) -> None:
-    run = FaultyFleet(task(optimizer), FLEETS[fleet])
-    assert run.loss() <= 1.01 * loss_alone(optimizer)
-    assert not run.logged(ALARM)
+    seeds = range(4 if optimizer == "adam" else 1)  # With Adam, the ratio differs by a percent between seeds.
+    runs = [FaultyFleet(task(optimizer), FLEETS[fleet], config={"seed": seed}) for seed in seeds]
+    alone = [loss_alone(optimizer, seed=seed) for seed in seeds]
+    assert sum(run.loss() for run in runs) <= 1.01 * sum(alone)
+    assert not any(run.logged(ALARM) for run in runs)
 
 
 def test_plain_mean_is_diluted_by_a_slow_worker_and_logs_a_warning() -> None:

@@ -356,5 +356,5 @@ def test_plan_predicts_no_more_values_per_second_than_the_cpus_can_average(worke
     group = WorkerGroup(0.5, LinkSpec.parse("none"), workers)
     estimate = estimate_run(ClusterScenario(124_000_000, (group,), config))
     costs = DEFAULT_CPU_COSTS
-    expected_ns = costs.worker_ns + workers * costs.server_ns_per_contribution
+    expected_ns = costs.worker_ns + workers * costs.server_ns_per_contribution + costs.outer_step_ns
     assert 1e9 * (estimate.round_s - group.step_s) / estimate.coordinates == pytest.approx(expected_ns, rel=0.05)
