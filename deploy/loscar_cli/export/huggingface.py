@@ -10,7 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import torch
-from huggingface_hub import snapshot_download
 from safetensors.torch import load_file, save
 
 from loscar_core.errors import ConfigError
@@ -49,11 +48,13 @@ def resolve_config_directory(name: str) -> Path:
         return max(checkpoints, key=lambda path: int(path.name.partition("-")[2]), default=directory)
     logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request.
     try:
+        from huggingface_hub import snapshot_download  # A local directory does not need this package.
+
         snapshot = Path(snapshot_download(name, allow_patterns=CONFIG_PATTERNS))
         if (snapshot / MODULES_FILE).is_file():  # Only the weight files list each module's tensor names.
             snapshot = Path(snapshot_download(name, allow_patterns=[*CONFIG_PATTERNS, "*.safetensors"]))
         return snapshot
-    except (OSError, ValueError) as error:
+    except (ImportError, OSError, ValueError) as error:
         reason = str(error).partition("\n")[0]
         raise ConfigError(f"--config-from {name} is neither a directory nor a model on the Hub: {reason}") from None
 

@@ -152,7 +152,7 @@ def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> Non
     run.drain()
     old, other = run.workers
     old.step()
-    old.take_snapshot()
+    old.capture()
     run.run_io_callbacks(old)
     run.drain(old)
     new = run.crash(old)
@@ -160,9 +160,9 @@ def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> Non
     run.drain()
     assert new.engine.membership.slot == 0
     new.step()
-    new.take_snapshot()
+    new.capture()
     run.run_io_callbacks(new)
-    other.take_snapshot()
+    other.capture()
     run.run_io_callbacks(other)
     run.drain()
     assert run.machine.replica is not None
@@ -178,7 +178,7 @@ def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
     run.drain()
     mover, other = run.workers
     mover.step()
-    mover.take_snapshot()
+    mover.capture()
     run.run_io_callbacks(mover)
     run.drain(mover)
     run.cut(mover)
@@ -189,7 +189,7 @@ def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
     run.connect(mover)
     run.drain()
     assert (taker.engine.membership.slot, mover.engine.membership.slot) == (0, 2)
-    other.take_snapshot()
+    other.capture()
     run.run_io_callbacks(other)
     run.drain()
     assert mover.engine.contribution_log.included == 1
