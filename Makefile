@@ -91,6 +91,13 @@ $(VENV310)/bin/python -m pytest tests/integration/test_attach.py tests/e2e/test_
 $(BIN)/python -m pytest tests/e2e/test_python310.py $(ARGS)
 endef
 
+# The worker patches private interfaces of PyTorch, so its oldest supported and its newest version are tested.
+TORCH_VERSIONS ?= 2.4.0 2.14.1
+needs.torch := $(TORCH_VERSIONS:%=.venv-torch-%/stamp)
+suite.torch = for version in $(TORCH_VERSIONS); do .venv-torch-$$version/bin/python -m pytest --numprocesses $(JOBS) \
+	tests/unit/worker/test_private_api.py $(addprefix tests/integration/test_,attach.py skipped_passes.py split_work.py) \
+	-W ignore::FutureWarning -W ignore::UserWarning $(ARGS) || exit; done
+
 needs.wine := $(VENV)/test.stamp $(WINE_VENV)/stamp
 define suite.wine
 $(BIN)/python -m pytest tests/platforms -k wine $(ARGS)
@@ -115,8 +122,11 @@ BENCH_SCRIPT = $(wildcard benchmarks/*/$(NAME).py)
 bench.fuzz = $(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json
 bench.schedules = PYTHONPATH=tests/harness:tests/protocol $(BIN)/python $(BENCH_SCRIPT)
 bench.compose_load = PYTHONPATH=tests/deployment/compose $(BIN)/python $(BENCH_SCRIPT)
+bench.skip_cost = $(PROGRAMS)/bin/python $(BENCH_SCRIPT)
+bench-needs.fuzz := $(VENV)/fuzz.stamp
+bench-needs.skip_cost := $(PROGRAMS)/stamp
 # An invalid name installs nothing.
-BENCH_NEEDS = $(if $(filter fuzz,$(NAME)),$(VENV)/fuzz.stamp,$(if $(filter $(BENCHMARKS),$(NAME)),$(VENV)/dev.stamp))
+BENCH_NEEDS = $(or $(bench-needs.$(NAME)),$(if $(filter $(BENCHMARKS),$(NAME)),$(VENV)/dev.stamp))
 
 bench: $(BENCH_NEEDS)
 	$(call check-name,$(BENCHMARKS))
@@ -207,10 +217,15 @@ $(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
 	$(PROGRAMS)/bin/python -m pip install --quiet --no-compile --requirement tests/e2e/programs-requirements.txt --editable '.[test]'
 	touch $@
 
+.venv-torch-%/stamp: pyproject.toml
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/python -m pip install --quiet --no-compile torch==$* --editable '.[test]'
+	touch $@
+
 $(SKYPILOT)/stamp: Makefile
 	$(PYTHON) -m venv $(SKYPILOT)
 	$(SKYPILOT)/bin/python -m pip install --quiet --no-compile skypilot==0.14.1
 	touch $@
 
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(SKYPILOT) $(VENV310) $(WINE_VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(SKYPILOT) $(VENV310) $(WINE_VENV) .venv-torch-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

@@ -1,227 +1,322 @@
-"""Assigns the micro-batches of a training script to workers, for runs that split the script's work.
+"""Assigns the micro-batches of a training script to workers, and accounts for each of them.
 
-Every worker runs the script's whole loop, so all of them see the same numbered sequence of micro-batches. A worker
-computes those that are assigned to it and skips the others. The server assigns each number to the worker that can start
-it first (list scheduling). The assignments are therefore interleaved in proportion to the workers' speeds, and all
-loops stay at about the same position.
+The server gives each micro-batch to the worker that can start it first (list scheduling). The assignments are therefore
+interleaved in proportion to the workers' speeds, and all loops stay at about the same position. They are made ahead of
+time, so that no worker waits for the network.
 
-Numbers are assigned ahead of time, so that no worker waits for the network. An assignment is never revoked: a loop
-cannot go back, so the micro-batches of a worker that fails are not trained.
+A tick is free if it is neither done nor held. The ticks of a worker that leaves become free again, and go to a worker
+whose loop has not passed them. A loop cannot go back, so the remaining ones are never trained.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import deque
-from dataclasses import dataclass
+import math
+from collections import Counter, deque
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import NamedTuple
 
-from loscar_core.errors import ConfigError, MalformedMessageError
-
-MAX_QUEUED_MICRO_BATCHES = 1024
-"""Maximum number of micro-batches that one worker holds, and that one report causes to be assigned."""
-
-MAX_LOOKAHEAD_S = 3600.0
-MIN_MICRO_BATCH_S = 1e-4
+from loscar_core.data.micro_batches import (
+    MAX_HELD_MICRO_BATCHES,
+    MAX_TICK,
+    TICKS_PER_STEP,
+    MicroBatchAssignment,
+    MicroBatchLedger,
+    MicroBatchReport,
+    StepFingerprint,
+    TickRange,
+    count_ticks,
+    first_tick,
+)
+from loscar_core.data.sample_ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges
 
 MIN_COMPUTE_COST_FRACTION = 0.1
 """Lower bound of the extra time for computing a micro-batch instead of skipping it, as a fraction of the total."""
 
-STRIDE_WINDOW = 16
-"""Number of recent assignments from which a worker estimates its share of the work."""
+MAX_HELD_LOOKAHEADS = 2.0
+"""A worker holds work for at most this multiple of its own lookahead, however far the other workers look ahead."""
+
+SHARE_WINDOW = 64
+"""Number of recent assignments from which the workers' shares are estimated."""
+
+MAX_OLD_GAPS = 256
+"""Number of untrained ranges that the ledger remembers, in case a disconnected worker has trained them after all."""
+
+MAX_COMPARED_STEPS = 1024
+FORGET_WORKER_AFTER_S = 600.0
 
 
-@dataclass(frozen=True, slots=True)
-class MicroBatchReport:
-    """A worker's position in the training loop, which it sends with each heartbeat.
-
-    Attributes:
-        total_steps: Number of optimizer steps of the script. All workers must agree on it.
-        per_step: Number of micro-batches in the script's first step. All workers must agree on it.
-        position: Number of the next micro-batch that the loop will begin.
-        frontier: The worker knows which of the micro-batches below this number are its own.
-        num_queued: Number of micro-batches that the worker holds and has not begun.
-        compute_s: Seconds that the loop needs for a micro-batch that it computes.
-        skip_s: Seconds that the loop needs for a micro-batch that it skips.
-        lookahead_s: How many seconds ahead the worker wants to know its assignments.
-    """
-
-    total_steps: int
-    per_step: int
-    position: int = 0
-    frontier: int = 0
-    num_queued: int = 0
-    compute_s: float = 0.0
-    skip_s: float = 0.0
-    lookahead_s: float = 0.0
-
-    def __post_init__(self) -> None:
-        if not 0 < self.per_step * self.total_steps < 1 << 62 or not max(self.position, self.frontier) < 1 << 62:
-            raise MalformedMessageError(f"a micro-batch report has counts that are out of range: {self}")
-        if not all(0 <= seconds <= MAX_LOOKAHEAD_S for seconds in (self.compute_s, self.skip_s, self.lookahead_s)):
-            raise MalformedMessageError(f"a micro-batch report has durations that are out of range: {self}")
-
-
-@dataclass(frozen=True, slots=True)
-class MicroBatchAssignment:
-    """The server's reply to a `MicroBatchReport`.
-
-    Attributes:
-        frontier: All micro-batches below this number are assigned.
-        numbers: The worker's micro-batches from the report's `frontier` on, in ascending order.
-    """
-
-    frontier: int
-    numbers: tuple[int, ...] = ()
+class MicroBatchCounts(NamedTuple):
+    trained: int
+    repeated: int
+    never_trained: int
 
 
 @dataclass(slots=True)
-class _ScheduledWorker:
+class ScheduledWorker:
+    """What the server knows about one worker's loop.
+
+    Attributes:
+        held: The ticks that are assigned to the worker and not done.
+        advanced_s: Server time at which the loop's position last changed.
+        disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
+        has_trained: Whether the worker has trained a micro-batch, so that it no longer skips forward to the others.
+        steps: The loop's recent steps, by their number.
+        settings: The script's settings, by name.
+    """
+
+    name: str
     report: MicroBatchReport
     reported_s: float
-    unconfirmed: list[int]  # Assigned numbers that the worker may not know yet.
+    advanced_s: float
+    held: list[TickRange] = field(default_factory=list)
+    disconnected_s: float | None = None
+    has_trained: bool = False
+    steps: dict[int, StepFingerprint] = field(default_factory=dict)
+    settings: dict[str, str] = field(default_factory=dict)
 
     @property
-    def num_held(self) -> int:
-        return self.report.num_queued + len(self.unconfirmed)
+    def cells_per_step(self) -> int:
+        """Number of equal parts of a step that the loop can compute or skip separately."""
+        return 1 if self.report.takes_whole_steps else self.report.per_step
 
-    def start_time_s(self, number: int) -> float:
-        """Return the time at which the worker's loop would reach micro-batch `number`."""
-        report = self.report
+    def count_micro_batches(self, ticks: int) -> float:
+        return ticks * self.report.per_step / TICKS_PER_STEP
+
+
+@dataclass(slots=True)
+class _Candidate:
+    """A worker during one extension of the schedule, and the number of its micro-batches that it has not begun."""
+
+    incarnation: bytes
+    worker: ScheduledWorker
+    num_queued: float
+
+    @property
+    def has_room(self) -> bool:
+        report = self.worker.report
+        is_short = self.num_queued * report.compute_s < MAX_HELD_LOOKAHEADS * report.lookahead_s
+        return is_short and self.num_queued < MAX_HELD_MICRO_BATCHES
+
+    def start_time_s(self, tick: int) -> float:
+        """Return the time at which the worker's loop would reach `tick`."""
+        report = self.worker.report
         extra_s = max(report.compute_s - report.skip_s, MIN_COMPUTE_COST_FRACTION * report.compute_s)
-        return self.reported_s + (number - report.position) * report.skip_s + self.num_held * extra_s
+        distance = self.worker.count_micro_batches(tick - report.position)
+        return self.worker.reported_s + distance * report.skip_s + self.num_queued * extra_s
+
+
+def _next_boundary(tick: int, per_step: int) -> int:
+    """Return the first tick after `tick` at which one of `per_step` equal parts of a step begins."""
+    step, offset = divmod(tick, TICKS_PER_STEP)
+    return first_tick(step, math.ceil((offset + 1) * per_step / TICKS_PER_STEP), per_step)
 
 
 class MicroBatchScheduler:
     """The server's side of the assignment.
 
     Args:
-        max_silence_s: A worker whose last report is older than this receives no further micro-batches.
-        position: The `position` from a checkpoint, at which a resumed run continues.
+        heartbeat_s: Seconds between a worker's regular reports. A disconnected worker keeps its ticks for that long,
+            and a worker that has been silent for twice as long receives no further ticks.
+        ledger: The ledger from a checkpoint, if the run is resumed.
 
     Attributes:
-        position: The workers have begun all micro-batches below this number.
+        workers: The workers by incarnation, in the order of their first reports.
+        loop_end: The furthest tick at which a script's loop has ended, or 0.
 
     Example:
-        >>> scheduler = MicroBatchScheduler(max_silence_s=5.0)
-        >>> scheduler.on_report(b"a", MicroBatchReport(100, 4, compute_s=1.0, lookahead_s=2.0), now=0.0)
-        MicroBatchAssignment(frontier=3, numbers=(0, 1, 2))
+        >>> scheduler = MicroBatchScheduler(heartbeat_s=2.0)
+        >>> scheduler.record(b"a", "a", MicroBatchReport(per_step=4, compute_s=1.0, lookahead_s=2.0), now=0.0)
+        >>> [(start / TICKS_PER_STEP, stop / TICKS_PER_STEP) for start, stop in scheduler.assign(b"a", now=0.0).held]
+        [(0.0, 0.75)]
     """
 
-    def __init__(self, max_silence_s: float, position: int = 0) -> None:
-        self.position = position
-        self._max_silence_s = max_silence_s
-        self._frontier = position
-        self._resumed_position = position
-        self._loop: MicroBatchReport | None = None  # The report that defined the number and the size of the steps.
-        self._workers: dict[bytes, _ScheduledWorker] = {}
-        self._undelivered: dict[bytes, list[int]] = {}  # Assignments of disconnected workers.
+    def __init__(self, heartbeat_s: float, ledger: MicroBatchLedger = MicroBatchLedger()) -> None:
+        self.ledger = ledger
+        self.workers: dict[bytes, ScheduledWorker] = {}
+        self._heartbeat_s = heartbeat_s
+        self._adopted = replace(ledger, done=())  # The counts of previous servers.
+        self._first_report_s = math.inf
+        self._last_report: MicroBatchReport | None = None
+        self.loop_end = 0
+        self._frontier = 0  # This server has made or adopted no assignment from this tick on.
+        self._reserved: list[TickRange] = []
+        self._reserved_until_s = 0.0
+        self._recent: deque[tuple[bytes, int]] = deque(maxlen=SHARE_WINDOW)  # The worker and size of each assignment.
 
     @property
     def progress(self) -> float | None:
-        """Completed fraction of the script's steps, or None before the first report."""
-        loop = self._loop
-        return None if loop is None else min(1.0, self.position / (loop.total_steps * loop.per_step))
-
-    def on_report(self, worker_id: bytes, report: MicroBatchReport, now: float) -> MicroBatchAssignment:
-        """Record a worker's position, extend the schedule as far as it asks, and return its assignments.
-
-        Raises:
-            ConfigError: If the worker's loop differs from that of the other workers.
-        """
-        self._check_loop(report)
-        previous = self._workers.get(worker_id)
-        unconfirmed = self._undelivered.pop(worker_id, []) if previous is None else previous.unconfirmed
-        worker = self._workers[worker_id] = _ScheduledWorker(report, now, unconfirmed)
-        del worker.unconfirmed[: bisect_left(worker.unconfirmed, max(report.frontier, report.position))]
-        self._frontier = max(self._frontier, report.frontier)  # A previous server may have assigned these numbers.
-
-        active = [other for other in self._workers.values() if now - other.reported_s <= self._max_silence_s]
-        busy_positions = (other.report.position for other in active if other.report.num_queued)
-        self.position = max(self.position, min(busy_positions, default=0))
-        self._assign_until(active, now + report.lookahead_s)
-        return MicroBatchAssignment(self._frontier, tuple(worker.unconfirmed))
-
-    def _check_loop(self, report: MicroBatchReport) -> None:
-        """Require the same steps as the other workers report, or adopt those of `report` if no other worker is left."""
-        loop = self._loop = self._loop or report
-        if (report.total_steps, report.per_step) == (loop.total_steps, loop.per_step):
-            return
-        if self._workers:
-            raise ConfigError(
-                f"this worker's script takes {report.total_steps} steps of {report.per_step} micro-batches, "
-                f"but the run takes {loop.total_steps} steps of {loop.per_step}"
-            ).with_hint("run the same command with the same batch size and gradient accumulation on all machines")
-        # The new loop numbers its micro-batches differently, so only the number of completed steps carries over.
-        num_steps = (self.position - self._resumed_position) // loop.per_step
-        self.position = self._frontier = self._resumed_position + num_steps * report.per_step
-        self._undelivered.clear()
-        self._loop = report
-
-    def _assign_until(self, workers: list[_ScheduledWorker], horizon_s: float) -> None:
-        # The first steps of a run, and those before the checkpoint of a resumed script, need no assignment.
-        self._frontier = max(self._frontier, min(worker.report.position for worker in workers))
-        for number in range(self._frontier, self._frontier + MAX_QUEUED_MICRO_BATCHES):
-            candidates = [w for w in workers if w.report.position <= number and w.num_held < MAX_QUEUED_MICRO_BATCHES]
-            first = min(candidates, key=lambda w: (w.start_time_s(number), w.num_held), default=None)
-            if first is None or first.start_time_s(number) > horizon_s:
-                return
-            first.unconfirmed.append(number)
-            self._frontier = number + 1
-
-    def on_leave(self, worker_id: bytes, *, may_return: bool = False) -> int:
-        """Stop assigning micro-batches to a worker, and return about how many it still holds.
-
-        Args:
-            worker_id: The worker that has left, lost its connection or stopped training.
-            may_return: Whether to keep the assignments that have not reached the worker, for its next report.
-        """
-        worker = self._workers.pop(worker_id, None)
-        if worker is None:
-            return 0
-        if may_return and worker.unconfirmed:
-            self._undelivered[worker_id] = worker.unconfirmed
-        return worker.num_held
-
-
-class MicroBatchCursor:
-    """A worker's side of the assignment. It is not thread-safe.
-
-    Attributes:
-        position: Number of the next micro-batch that the loop will begin.
-        frontier: The owner of every micro-batch below this number is known.
-        queue: This worker's micro-batches that the loop has not begun, in ascending order.
-    """
-
-    def __init__(self) -> None:
-        self.position = 0
-        self.frontier = 0
-        self.queue: deque[int] = deque()
-        self._recent: deque[int] = deque(maxlen=STRIDE_WINDOW)
+        """Completed fraction of the script's steps, or None if their number is unknown."""
+        total_steps = 0 if self._last_report is None else self._last_report.total_steps
+        return min(1.0, self.ledger.end / (total_steps * TICKS_PER_STEP)) if total_steps else None
 
     @property
-    def stride(self) -> float:
-        """Mean distance between this worker's recent micro-batches, which is the inverse of its share of the work."""
-        numbers = [*self._recent, *list(self.queue)[:STRIDE_WINDOW]]
-        return (numbers[-1] - numbers[0]) / (len(numbers) - 1) if len(numbers) > 1 else 1.0
+    def counts(self) -> MicroBatchCounts:
+        """The account up to the last trained micro-batch, or up to the end of the loop if a script has reached it."""
+        ledger = self.ledger
+        untrained_ticks = max(self.loop_end, ledger.end) - count_ticks(ledger.done) + ledger.lost_ticks
+        per_step = 1 if self._last_report is None else self._last_report.per_step
+        never_trained = max(round(untrained_ticks * per_step / TICKS_PER_STEP), min(untrained_ticks, 1))
+        return MicroBatchCounts(ledger.num_trained, ledger.num_repeated, never_trained)
 
-    def on_assignment(self, assignment: MicroBatchAssignment) -> None:
-        """Queue the newly assigned micro-batches. Replies may repeat numbers that the worker knows already."""
-        first_new = max(self.frontier, self.position)
-        self.queue.extend(number for number in assignment.numbers if number >= first_new)
-        self.frontier = max(self.frontier, assignment.frontier)
+    @property
+    def cells_per_step(self) -> int:
+        """Number of equal parts of a step that begin and end at a micro-batch in every connected loop."""
+        return math.gcd(*(w.cells_per_step for w in self.workers.values() if w.disconnected_s is None)) or 1
 
-    def advance_to(self, position: int) -> None:
-        """Move forward to `position`, because the micro-batches before it do not exist or are already trained."""
-        self.position = max(self.position, position)
-        while self.queue and self.queue[0] < self.position:
-            self.queue.popleft()
+    def shares(self) -> dict[bytes, float]:
+        """Return each connected worker's fraction of the recent assignments, by incarnation."""
+        ticks: Counter[bytes] = Counter()
+        for incarnation, size in self._recent:
+            worker = self.workers.get(incarnation)
+            if worker is not None and worker.disconnected_s is None:
+                ticks[incarnation] += size
+        return {incarnation: size / ticks.total() for incarnation, size in ticks.items()}
 
-    def begin_next(self) -> bool | None:
-        """Begin the next micro-batch, and return whether it is this worker's. Return None if that is not known yet."""
-        if self.position >= self.frontier:
-            return None
-        is_own = bool(self.queue) and self.queue[0] == self.position
-        if is_own:
-            self._recent.append(self.queue.popleft())
-        self.position += 1
-        return is_own
+    def record(self, incarnation: bytes, name: str, report: MicroBatchReport, now: float) -> None:
+        """Record a worker's position and what it has trained."""
+        worker = self.workers.get(incarnation)
+        is_returning = worker is None or worker.disconnected_s is not None
+        if worker is None:
+            worker = self.workers[incarnation] = ScheduledWorker(name, replace(report, trained=()), now, now)
+            self._adopt_counts(report.ledger, now)
+        self._count(report, already_counted=set(worker.report.trained))
+        if report.position != worker.report.position:
+            worker.advanced_s = now
+        worker.report = self._last_report = report
+        worker.reported_s = now
+        worker.disconnected_s = None
+        worker.has_trained |= bool(report.trained)
+        worker.settings = worker.settings or {setting.name: setting.value for setting in report.settings}
+        worker.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
+        for step in list(worker.steps)[:-MAX_COMPARED_STEPS]:
+            del worker.steps[step]
+        if is_returning:
+            self._adopt_assignments(worker, now)
+        # The loop may have passed ticks before their assignment arrived.
+        passed = subtract_ranges([(0, report.position)], report.held)
+        worker.held = subtract_ranges(worker.held, passed)
+        if not report.lookahead_s:
+            worker.held = []
+            self.loop_end = max(self.loop_end, report.position)
+        for other in self.workers.values():
+            other.held = subtract_ranges(other.held, self.ledger.done)
+        positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)
+        self.ledger = replace(self.ledger, position=max(self.ledger.position, min(positions, default=0)))
+
+    def _adopt_counts(self, reported: MicroBatchLedger, now: float) -> None:
+        """Add what a previous server had counted, as far as no checkpoint or other worker has told this one."""
+        self._first_report_s = min(self._first_report_s, now)
+        if now - self._first_report_s >= FORGET_WORKER_AFTER_S:
+            return  # The worker may have these counts from this server.
+        known, self._adopted = self._adopted, self._adopted.union(replace(reported, done=()))
+        self.ledger = replace(
+            self.ledger,
+            num_trained=min(MAX_TICK, self.ledger.num_trained + self._adopted.num_trained - known.num_trained),
+            num_repeated=min(MAX_TICK, self.ledger.num_repeated + self._adopted.num_repeated - known.num_repeated),
+        )
+
+    def _count(self, report: MicroBatchReport, already_counted: set[TickRange]) -> None:
+        """Add the report's micro-batches to the ledger. A worker repeats them until a reply has reached it."""
+        ledger = self.ledger.union(report.ledger)
+        trained = [ticks for ticks in report.trained if ticks not in already_counted]
+        num_new = len(subtract_ranges([(start, start + 1) for start, _ in trained], ledger.done))
+        done = merge_ranges([*ledger.done, *trained])
+        gaps = [(before[1], after[0]) for before, after in pairwise(done)]
+        num_old = sum(stop <= ledger.position for _, stop in gaps)
+        forgotten = gaps[: max(0, num_old - MAX_OLD_GAPS, len(done) - MAX_REPORTED_RANGES // 2)]
+        self.ledger = MicroBatchLedger(
+            done=tuple(merge_ranges(done + forgotten)),
+            position=ledger.position,
+            num_trained=min(MAX_TICK, ledger.num_trained + num_new),
+            num_repeated=min(MAX_TICK, ledger.num_repeated + len(trained) - num_new),
+            lost_ticks=min(MAX_TICK, ledger.lost_ticks + count_ticks(forgotten)),
+        )
+
+    def _adopt_assignments(self, worker: ScheduledWorker, now: float) -> None:
+        """Let a worker keep the ticks that it got before an interruption, unless another worker has them by now."""
+        report = worker.report
+        taken = [ticks for other in self.workers.values() if other is not worker for ticks in other.held]
+        worker.held = merge_ranges([*worker.held, *subtract_ranges(report.held, taken)])
+        if report.frontier > self._frontier:
+            # A previous server has assigned the ticks in between, and their workers have probably not returned yet.
+            self._reserved = [(0, report.frontier)]
+            self._reserved_until_s = now + 2 * self._heartbeat_s
+            self._frontier = report.frontier
+
+    def assign(self, incarnation: bytes, now: float) -> MicroBatchAssignment:
+        """Extend the schedule as far as a worker has asked in the report just recorded, and return its assignment."""
+        worker = self.workers[incarnation]
+        frontier = self._assign_free_ticks(worker, now) if worker.report.lookahead_s else worker.report.position
+        self._frontier = max(self._frontier, frontier)
+        largest_share = max(self.shares().values(), default=1.0)
+        held = tuple(worker.held[:MAX_REPORTED_RANGES])
+        return MicroBatchAssignment(frontier, held, self.ledger, self.cells_per_step, largest_share)
+
+    def _assign_free_ticks(self, requester: ScheduledWorker, now: float) -> int:
+        """Assign the ticks that a loop reaches within the requester's lookahead, and return its next free tick."""
+        candidates = [
+            _Candidate(key, w, w.count_micro_batches(count_ticks(subtract_ranges(w.held, [(0, w.report.position)]))))
+            for key, w in self.workers.items()
+            if w.disconnected_s is None and w.report.lookahead_s and now - w.reported_s <= 2 * self._heartbeat_s
+        ]
+        cells_per_step = self.cells_per_step
+        earliest = max(self.ledger.position, min(candidate.worker.report.position for candidate in candidates))
+        unavailable = [*self.ledger.done, *(ticks for worker in self.workers.values() for ticks in worker.held)]
+        unavailable += self._reserved if now < self._reserved_until_s else []
+        horizon_s = now + requester.report.lookahead_s
+        for gap_start, gap_stop in subtract_ranges([(earliest, MAX_TICK)], unavailable):
+            start = gap_start
+            while start < gap_stop:
+                stop = min(gap_stop, _next_boundary(start, cells_per_step))
+                chosen = _choose(candidates, start, stop, horizon_s)
+                if chosen is not None:
+                    self._grant(chosen, start, stop)
+                elif start >= requester.report.position:
+                    return start
+                else:  # Only a loop that is further behind can take these ticks, when it asks for more.
+                    stop = requester.report.position
+                start = stop
+        return MAX_TICK // 2
+
+    def _grant(self, candidate: _Candidate, start: int, stop: int) -> None:
+        worker = candidate.worker
+        worker.held = merge_ranges([*worker.held, (start, stop)])
+        candidate.num_queued += max(1.0, round(worker.count_micro_batches(stop - start)))
+        self._recent.append((candidate.incarnation, stop - start))
+
+    def on_leave(self, incarnation: bytes, now: float, *, may_return: bool) -> None:
+        """Stop assigning ticks to a worker. `release_departed` frees those that it holds."""
+        worker = self.workers.get(incarnation)
+        if worker is not None:
+            worker.disconnected_s = now if may_return else now - self._heartbeat_s
+
+    def release_departed(self, now: float) -> list[tuple[str, int]]:
+        """Free the ticks of workers that have not returned, and return their names and numbers of micro-batches."""
+        released = []
+        for incarnation, worker in list(self.workers.items()):
+            if worker.disconnected_s is None or worker.disconnected_s > now - self._heartbeat_s:
+                continue
+            if worker.held:
+                released.append((worker.name, math.ceil(worker.count_micro_batches(count_ticks(worker.held)) - 0.01)))
+                worker.held = []
+            if now - worker.disconnected_s > FORGET_WORKER_AFTER_S:
+                del self.workers[incarnation]
+        return released
+
+    def has_work_left(self, worker: ScheduledWorker) -> bool:
+        """Return whether the run needs a worker's loop to continue, after another script's loop has ended."""
+        remaining = subtract_ranges(
+            [(max(self.ledger.position, worker.report.position), self.loop_end)], self.ledger.done
+        )
+        return worker.has_trained or bool(remaining) or not self.loop_end
+
+
+def _choose(candidates: list[_Candidate], start: int, stop: int, horizon_s: float) -> _Candidate | None:
+    """Return the worker that can begin the ticks [start, stop) first, or None if none can by `horizon_s`."""
+    able = [candidate for candidate in candidates if candidate.worker.report.position <= start]
+    # If loops with larger micro-batches have joined, the rest of a cell suits only a loop with the smaller ones.
+    fitting = [c for c in able if all(_next_boundary(t - 1, c.worker.cells_per_step) == t for t in (start, stop))]
+    available = (candidate for candidate in fitting or able if candidate.has_room)
+    first = min(available, key=lambda candidate: (candidate.start_time_s(start), candidate.num_queued), default=None)
+    return first if first is not None and first.start_time_s(start) <= horizon_s else None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
@@ -26,7 +27,7 @@ class SavedState:
         data: The samples of each split dataset that remain to be processed.
         pending_stop_reason: Reason of a stop request that has not ended the run yet; otherwise empty.
         lost_progress: Reason, by worker name, why a worker's last local training is missing from the final model.
-        next_micro_batch: Number of the micro-batch at which a run that splits a script's work continues.
+        micro_batches: What has been trained, if the run splits a script's work.
 
     Raises:
         MalformedMessageError: If the sizes of the arrays do not match the layout.
@@ -44,7 +45,7 @@ class SavedState:
     data: tuple[DataAssignment, ...] = ()
     pending_stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
-    next_micro_batch: int = 0
+    micro_batches: MicroBatchLedger = MicroBatchLedger()
 
     def __post_init__(self) -> None:
         vector, buffers, layout = self.replica.vector, self.replica.buffers, self.layout
@@ -70,6 +71,7 @@ class SavedState:
             "--rounds": self.replica.position.round,
             "--duration": self.elapsed_s,
             "--max-steps": self.config.max_steps or 0,
+            "--steps": self.micro_batches.end // TICKS_PER_STEP,
         }
         limits = {flag: limit for flag, limit in config.run_length_limits.items() if limit is not None}
         has_changed = bool(limits) and config.run_length_limits != self.config.run_length_limits

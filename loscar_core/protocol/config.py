@@ -140,8 +140,8 @@ class RunConfig:
         None, "end after this much run time", "TIME", exclusive_minimum=0, maximum=MAX_DURATION_S
     )
     max_steps: int | None = option(None, "end when one worker has taken this many steps", "N", minimum=1)
-    steps: int | None = option(None, "split the work of a script that takes this many steps", "N", minimum=1)
-    split_work: bool = option(False, "like --steps, for a Trainer or Lightning, which know their steps")
+    steps: int | None = option(None, "like --split-work, with the expected number of optimizer steps", "N", minimum=1)
+    split_work: bool = option(False, "divide the micro-batches of one script among the workers")
     final_round: FinalRound = option(FinalRound.DENSE, "how the run ends: dense or none", "KIND")
     seed: int = option(0, "seed for selections, model initialization and data order", "N", minimum=0, maximum=MAX_SEED)
     shard: Shard = option(Shard(), "serve range K of N ranges of the model, counted from 0", "K/N", parse=parse_shard)
@@ -204,7 +204,12 @@ class RunConfig:
     @property
     def run_length_limits(self) -> dict[str, float | None]:
         """The limits that end the run, by option name. A server that resumes the run replaces them with its own."""
-        return {"--rounds": self.rounds, "--duration": self.duration_s, "--max-steps": self.max_steps}
+        return {
+            "--rounds": self.rounds,
+            "--duration": self.duration_s,
+            "--max-steps": self.max_steps,
+            "--steps": self.steps,
+        }
 
     def end_marker(self, run_id: bytes) -> bytes:
         """Return bytes that identify this end of the run: its ID, followed by its restart counter unless that is 0."""

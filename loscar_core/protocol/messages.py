@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import Payload
 from loscar_core.compression.lossless import pack, unpack
-from loscar_core.data.micro_batch_schedule import MicroBatchAssignment, MicroBatchReport
+from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchReport
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
@@ -270,7 +270,7 @@ class Heartbeat:
         round: Last round that the worker has merged into its model.
         report: The worker's metrics.
         data: The worker's assigned samples in each dataset that is split among the workers.
-        micro_batches: The position of the worker's loop, if the run splits a script's work and the worker still trains.
+        micro_batches: The state of the worker's loop, if the run splits a script's work.
     """
 
     timestamp_ns: int
@@ -606,9 +606,10 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class LogMessage:
-    """A warning for the worker's log about something that only the server knows."""
+    """A line for the worker's log about something that only the server knows. It is a warning by default."""
 
     text: str
+    is_informational: bool = False
 
 
 @dataclass(frozen=True, slots=True)

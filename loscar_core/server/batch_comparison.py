@@ -12,28 +12,20 @@ MAX_NAMED_WORKERS = 4
 
 
 def warn_about_batches(server: ServerState, member: Member) -> None:
-    """Warn in the logs of the server and the workers concerned if the batches of `member` conflict with others'.
+    """Warn in the logs of the server and the workers concerned if `member` has the same batches as others.
 
-    Batches must differ between workers, except in a run that splits a script's work, where they must be identical.
     Only connected workers are compared, because a restarted worker may repeat the batches of its previous process.
     """
     fingerprint = member.stats.report.batch_fingerprint
     others = [m for m in server.members.workers() if m is not member and m.stats.report.batch_fingerprint]
-    if server.config.split_work:
-        concerned = [m for m in others if m.stats.report.batch_fingerprint != fingerprint]
-        problem = (
-            "began with different batches. If their scripts read the data in different orders, some batches are "
-            "trained twice and others never. Give the script the same fixed seed and the same data on all machines"
-        )
-    else:
-        concerned = [m for m in others if m.stats.report.batch_fingerprint == fingerprint]
-        problem = (
-            "train on identical batches, so they only repeat each other's work. Divide the script's work with `loscar "
-            "server --steps N`, divide its data with `loscar worker --split-data`, or give each worker a different seed"
-        )
+    concerned = [m for m in others if m.stats.report.batch_fingerprint == fingerprint]
     if not concerned:
         return
-    text = f"workers {_list_names([member, *concerned])} {problem}"
+    text = (
+        f"workers {_list_names([member, *concerned])} train on identical batches, so they only repeat each other's "
+        "work. Divide the script's work with `loscar server --split-work`, divide its data with `loscar worker "
+        "--split-data`, or give each worker a different seed"
+    )
     unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
     if unwarned:
         server.warn(text)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from loscar_core.data.micro_batch_schedule import MIN_MICRO_BATCH_S, MicroBatchAssignment, MicroBatchScheduler
+from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import (
     LoscarError,
@@ -52,6 +52,7 @@ from loscar_core.server.membership.member import MAX_LOGGED_CUTS, CallerIdentity
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
+from loscar_core.server.phases.split_run import on_micro_batch_report
 from loscar_core.server.run_termination import RunEndState
 
 
@@ -84,7 +85,7 @@ class ServerStateMachine(ServerState):
         self.layout = saved.layout
         self.terms = TermTracker(self.limits, saved.term)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
-        self.micro_batches = MicroBatchScheduler(2 * self.limits.heartbeat_s, saved.next_micro_batch)
+        self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
         self.config = replace(self.config, generation=saved.config.generation)
@@ -157,7 +158,7 @@ class ServerStateMachine(ServerState):
                 if is_finished or self.ending.stop_request is None
                 else self.ending.stop_request.reason,
                 lost_progress=dict(self.ending.lost_progress),
-                next_micro_batch=self.micro_batches.position,
+                micro_batches=self.micro_batches.ledger,
             )
 
     def on_message(
@@ -215,15 +216,13 @@ class ServerStateMachine(ServerState):
         self.members.renew_leases_while_loading_model(now)
         for member in self.members.expired(now):
             self.dismiss(member, LeaveReason.LEASE_EXPIRED, f"no message for {self.limits.worker_timeout_s:g} s")
-        for text in self.absence_warnings.pop_due(now):
-            self.warn(text)
         self.handler.tick()
         self._advance()
         return self._flush()
 
     def next_wakeup(self) -> float | None:
         """Return the server time at which `tick` is due next, or None if no deadline is pending."""
-        times = [self.members.next_lease_expiry(), self.absence_warnings.next_deadline_s, *self.handler.deadlines()]
+        times = [self.members.next_lease_expiry(), *self.handler.deadlines()]
         if self.ending.stop_reason is not None and self.phase is not ServerPhase.FINISHED and not self.members.by_peer:
             times += self.future_deadlines(self._no_members_deadline())
         return min((time_s for time_s in times if time_s is not None), default=None)
@@ -285,7 +284,6 @@ class ServerStateMachine(ServerState):
 
     def _on_heartbeat(self, member: Member, heartbeat: Heartbeat) -> None:
         report = heartbeat.report
-        self.absence_warnings.on_return(member.incarnation)
         committed_round = None
         if self.handler.aggregator is not None:
             self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps, report.loss)
@@ -301,25 +299,16 @@ class ServerStateMachine(ServerState):
             self.data_dispatcher.on_progress_report(member.worker_id, usage, self.now) for usage in heartbeat.data
         )
         num_pending = self.handler.num_workers_awaited_by(member)
-        assignment = self._assign_micro_batches(member, heartbeat)
+        assignment = None
+        # In other runs, such a report could bypass the rate limit of `step_counter`.
+        if heartbeat.micro_batches is not None and self.config.split_work:
+            assignment = on_micro_batch_report(self, member, heartbeat.micro_batches)
         self.send(
             member,
             HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.step_counter.steps, run_round, data, assignment),
         )
-        if report.done and self.handler.all_workers_done():
-            self._stop("all workers have finished training")
-
-    def _assign_micro_batches(self, member: Member, heartbeat: Heartbeat) -> MicroBatchAssignment | None:
-        report = heartbeat.micro_batches
-        if report is None or not self.config.split_work:  # Otherwise a report could bypass the limit of `step_counter`.
-            self.micro_batches.on_leave(member.worker_id)
-            return None
-        assignment = self.micro_batches.on_report(member.worker_id, report, self.now)
-        # The script's step can be far ahead of the number of steps that any one worker has computed.
-        self.step_counter.steps = max(self.step_counter.steps, self.micro_batches.position // report.per_step)
-        if self.handler.aggregator is not None:
-            self.handler.aggregator.weighting.work_per_step[member.name] = 1 / max(report.compute_s, MIN_MICRO_BATCH_S)
-        return assignment
+        if report.done and (reason := self.handler.find_reason_to_end()) is not None:
+            self._stop(reason)
 
     def _on_stop_request(self, member: Member, request: StopRun) -> None:
         """Stop the run if the member may ask for that, or if it only reports an end that was decided otherwise."""

@@ -176,6 +176,9 @@ class RunStatus:
     lost_progress: dict[str, str] = status_field(
         {}, "Workers whose last progress is missing from the final model, as a map from name to reason."
     )
+    micro_batches: dict[str, int] = status_field(
+        {}, "In a run that splits a script's work, the numbers `trained`, `repeated` and `never_trained` at its end."
+    )
     progress: float | None = status_field(
         None,
         "Completed fraction of the run, by the nearest limit; null before the start or without a limit.",
@@ -295,6 +298,7 @@ def build_status(
         phase=phase,
         stop_reason=machine.ending.stop_reason or "",
         lost_progress=dict(machine.ending.lost_progress),
+        micro_batches=machine.micro_batches.counts._asdict() if finished and machine.micro_batches.ledger.done else {},
         progress=progress,
         eta_s=None if finished else estimate_remaining_s(elapsed_s, progress),
         elapsed_s=elapsed_s,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.data.micro_batch_schedule import MicroBatchAssignment
+from loscar_core.data.micro_batches import MicroBatchAssignment
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, SnapshotRequest, WorkerMessage
@@ -214,9 +214,10 @@ class HeartbeatAcked:
 
 @dataclass(frozen=True, slots=True)
 class LogWarning:
-    """Log a warning for the user."""
+    """Log a warning for the user, or an ordinary line if it `is_informational`."""
 
     text: str
+    is_informational: bool = False
 
 
 WorkerEffect = (

@@ -314,7 +314,7 @@ class WorkerStateMachine:
                 self.run.stop_request = message
                 return [SendMessage(message)]
             case LogMessage():
-                return [LogWarning(message.text)]
+                return [LogWarning(message.text, message.is_informational)]
             case Goodbye():
                 return [GoodbyeReceived(message)]
         return []

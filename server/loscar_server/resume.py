@@ -75,10 +75,11 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
     elif saved.finish_reason:
         log.warning(
             "the run finished at round %d after %.0f s (%s), so this server only serves its model. To continue "
-            "it, raise --rounds, --duration or --max-steps; to start a new run from it, use --init-from",
+            "it, raise %s; to start a new run from it, use --init-from",
             saved.replica.position.round,
             saved.elapsed_s,
             saved.finish_reason,
+            "--steps" if saved.config.split_work else "--rounds, --duration or --max-steps",
         )
     log.info("resuming run %s from its checkpoint at %s", saved.run_name, saved.replica.position)
     return StartState(run_name or saved.config.name, saved)

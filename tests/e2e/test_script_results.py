@@ -128,20 +128,3 @@ def test_unwritable_model_path_is_rejected_before_the_command_starts(processes: 
     worker = processes.loscar("worker", "--save-model", str(tmp_path), "--", "true")
     assert worker.wait() == ConfigError.exit_code
     assert "cannot be written: it is a directory" in worker.err
-
-
-@pytest.mark.parametrize("seeds", [(0, 0), (0, 1)])
-def test_run_that_splits_work_warns_only_about_different_batches(
-    processes: Processes, tmp_path: Path, seeds: tuple[int, int]
-) -> None:
-    server = processes.server("--min-workers", "2", "--steps", "20")
-    workers = []
-    for index, seed in enumerate(seeds):
-        script = tmp_path / f"train{index}.py"
-        script.write_text(TRAINING.replace("manual_seed(0)", f"manual_seed({seed})"))
-        workers.append(processes.loscar("worker", "--join", server.address, "--", sys.executable, str(script), "20"))
-    for worker in workers:
-        assert worker.wait(WAIT_S) == 0, worker.err
-        assert ("began with different batches" in worker.err) is (seeds[0] != seeds[1])
-        assert "identical batches" not in worker.err
-        assert "the run's final model is in" in worker.err

@@ -1,4 +1,4 @@
-"""Training scripts of several kinds that know nothing about LOSCAR, for runs that split their work.
+"""Training scripts of several kinds, for runs that split their work. Most know nothing about LOSCAR.
 
 Usage: split_work_script.py KIND OUTPUT [SECONDS_PER_PASS]
 
@@ -21,14 +21,15 @@ from torch.utils.data import DataLoader, TensorDataset
 
 STEPS = 48
 ACCUMULATION = int(os.environ.get("ACCUMULATION", "3"))
-BATCH_SIZE = 8
+BATCH_SIZE = int(os.environ.get("BATCH_SIZE", "8"))
 
-record: dict[str, list[Any]] = {"trained": [], "losses": [], "rates": []}
+record: dict[str, list[Any]] = {"trained": [], "losses": [], "rates": [], "samples": []}
 
 
-def record_batch(batch: float) -> None:
+def record_batch(batch: list[float]) -> None:
     """Record a trained batch. After batch number `MEET_AT`, wait until `PEERS` workers have reached theirs."""
-    record["trained"].append(batch)
+    record["trained"].append(batch[0])
+    record["samples"] += batch
     if str(len(record["trained"])) == os.environ.get("MEET_AT"):  # The run is too short for a slowly starting peer.
         Path(f"{os.getpid()}.started").touch()
         while len(list(Path().glob("*.started"))) < int(os.environ.get("PEERS", "2")):
@@ -49,7 +50,7 @@ class Network(nn.Module):
     def _observe(_: nn.Module, inputs: tuple[Tensor], output: Tensor) -> None:
         if output.requires_grad:
             time.sleep(SECONDS_PER_PASS)  # The speed of this machine.
-            batch = inputs[0][0, 0].item()
+            batch = inputs[0][:, 0].tolist()
             output.register_hook(lambda gradient: record_batch(batch) if gradient.any() else None)
 
     def forward(self, inputs: Tensor, labels: Tensor | None = None) -> Any:
@@ -78,8 +79,9 @@ def random_offsets(model: Network, output: Path) -> None:
         if step == STEPS // 4:
             torch.save((step, optimizer.state_dict()), output.with_suffix(".resume"))
             print("saved a checkpoint", flush=True)
+        generator = torch.Generator().manual_seed(step)  # A resumed script must read the same batches.
         for _ in range(ACCUMULATION):
-            offsets = torch.randint(len(inputs), (BATCH_SIZE,))
+            offsets = torch.randint(len(inputs), (BATCH_SIZE,), generator=generator)
             loss = model(inputs[offsets].to(device), targets[offsets].to(device))["loss"] / ACCUMULATION
             record["losses"].append(loss.item())
             # Overflows make the scaler omit a step: before joining, and later only on the machine that computes it.
@@ -120,7 +122,7 @@ def epochs(model: Any, _: Path) -> None:
         for index, (inputs, targets) in enumerate(loader):
             outputs = model(inputs + epoch * 1e-3)
             loss = functional.mse_loss(outputs, targets)
-            assert outputs.detach().numpy().shape == targets.shape
+            assert len(targets) == BATCH_SIZE or outputs.detach().numpy().shape == targets.shape
             record["losses"].append(loss.item())
             loss /= ACCUMULATION
             loss.backward()
@@ -129,6 +131,36 @@ def epochs(model: Any, _: Path) -> None:
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
+
+
+def asking(model: Network, _: Path, *, skips_steps: bool = True) -> None:
+    """A loop that skips the other workers' batches by itself. Its body draws from the generator of the shuffle."""
+    import loscar
+
+    loader = DataLoader(TensorDataset(*make_data(36 * BATCH_SIZE)), BATCH_SIZE, shuffle=True)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.05)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
+    scaler = torch.amp.GradScaler("cpu", init_scale=1.0)
+    for epoch in range(STEPS * ACCUMULATION // len(loader)):
+        for index, (inputs, targets) in enumerate(loader):
+            is_own = loscar.should_compute()
+            if skips_steps and not is_own:
+                continue
+            if is_own:
+                noise = 0 * torch.randn(1)
+                loss = functional.mse_loss(model(inputs + epoch * 1e-3 + noise), targets)
+                record["losses"].append(loss.item())
+                scaler.scale(loss / ACCUMULATION).backward()
+            if index % ACCUMULATION == ACCUMULATION - 1:
+                assert scheduler.last_epoch == (epoch * len(loader) + index) // ACCUMULATION
+                scaler.step(optimizer)
+                scaler.update()
+                scheduler.step()
+                optimizer.zero_grad()
+
+
+def asking_in_part(model: Network, output: Path) -> None:
+    asking(model, output, skips_steps=False)
 
 
 def compiled(model: Network, output: Path) -> None:
@@ -157,7 +189,14 @@ def closure(model: Network, _: Path) -> None:
 
 
 def trainer(model: Network, output: Path) -> None:
-    from transformers import Trainer, TrainingArguments
+    import transformers
+    from transformers import TrainingArguments
+
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, *args: Any, **kwargs: Any) -> Any:
+            loss = super().compute_loss(*args, **kwargs)
+            record["losses"].append(loss.item())
+            return loss
 
     callbacks = []
     if "CALLBACK" in os.environ:
@@ -179,6 +218,7 @@ def trainer(model: Network, output: Path) -> None:
     fit.train()
     assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists()
     record["rates"] += [entry["learning_rate"] for entry in fit.state.log_history if "learning_rate" in entry]
+    record["logged"] = [entry["loss"] for entry in fit.state.log_history if "loss" in entry]
     if "TRAIN_TWICE" in os.environ:
         fit.train()
 
@@ -190,14 +230,19 @@ def lightning(model: Network, _: Path) -> None:
         def __init__(self) -> None:
             super().__init__()
             self.model = model
+            self.lr = 0.03
 
         def training_step(self, batch: list[Tensor], _: int) -> Tensor:
             loss = functional.mse_loss(self.model(batch[0]), batch[1])
             record["losses"].append(loss.item())
+            self.log("loss", loss)
             return loss
 
+        def on_train_batch_end(self, *_: Any) -> None:
+            record.setdefault("logged", []).append(self.trainer.callback_metrics["loss"].item())
+
         def configure_optimizers(self) -> torch.optim.Optimizer:
-            return torch.optim.Adam(self.parameters(), 0.03)
+            return torch.optim.Adam(self.parameters(), self.lr)
 
     callbacks = []
     if "CALLBACK" in os.environ:
@@ -205,8 +250,11 @@ def lightning(model: Network, _: Path) -> None:
 
         callbacks.append(LoscarCallback(os.environ["CALLBACK"]))
     loader = DataLoader(TensorDataset(*make_data(STEPS * ACCUMULATION * BATCH_SIZE)), BATCH_SIZE, shuffle=True)
-    options: dict[str, Any] = {"accumulate_grad_batches": ACCUMULATION, "gradient_clip_val": 1.0, "barebones": True}
-    pl.Trainer(max_epochs=1, callbacks=callbacks, **options).fit(Module(), loader)
+    options: dict[str, Any] = {"accumulate_grad_batches": ACCUMULATION, "gradient_clip_val": 1.0, "logger": False}
+    fit, module = pl.Trainer(max_epochs=1, callbacks=callbacks, enable_checkpointing=False, **options), Module()
+    if "FIND_RATE" in os.environ:
+        pl.pytorch.tuner.Tuner(fit).lr_find(module, loader, num_training=5, update_attr=False)
+    fit.fit(module, loader)
 
 
 def main(kind: str, output: Path) -> None:

@@ -119,4 +119,4 @@ def test_run_that_ends_at_a_high_changing_rate_is_reported(
             optimizer.step()
     found = [text for text in caplog.messages if "learning rate" in text]
     assert len(found) == warns
-    assert all("0.08 (80% of its highest value)" in text and "--steps" in text for text in found)
+    assert all("0.08 (80% of its highest value)" in text and "--split-work" in text for text in found)

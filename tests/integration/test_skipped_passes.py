@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
+import random
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from processes import Processes
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD, Adam, SparseAdam
+from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, LambdaLR, SequentialLR
 from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
 
 import loscar
 from loscar._attach.work_splitting import WorkSplitter
@@ -36,10 +42,10 @@ VOCABULARY = 16
 def split_run(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The context of a run in which this worker computes every third pass."""
     weights = itertools.cycle([1.0, 0.0, 0.0])
-    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _: next(weights))
-    monkeypatch.setattr(WorkSplitter, "finish_if_done", lambda _: None)
+    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda *_: next(weights))
     # The outer step would change the weights of a single worker whenever a round ends during the test.
-    return loscar.attach(processes.server("--min-workers", "1", "--steps", str(STEPS), "--outer-step", "off").address)
+    exact = "--outer-step", "off", "--wire-dtype", "float32"
+    return loscar.attach(processes.server("--min-workers", "1", "--steps", str(STEPS), *exact).address)
 
 
 @pytest.fixture
@@ -50,17 +56,17 @@ def finished_run(processes: Processes) -> Iterator[Callable[[], None]]:
 
 
 class Copier(nn.Module):
-    """A model that predicts its input tokens without error, and counts its calls with and without gradients."""
+    """A model that predicts its input tokens without error, and counts its calls."""
 
     def __init__(self, *, sparse: bool = False) -> None:
         super().__init__()
         self.table = nn.Embedding.from_pretrained(4 * torch.eye(VOCABULARY), freeze=False, sparse=sparse)
-        self.calls = {True: 0, False: 0}
+        self.calls = [0]
         self.table.register_forward_hook(self._count)
 
     @torch._compile._disable_dynamo
     def _count(self, *_: Any) -> None:
-        self.calls[torch.is_grad_enabled()] += 1
+        self.calls[0] += 1
 
     def forward(self, tokens: Tensor) -> Any:
         return self.table(tokens)
@@ -101,8 +107,8 @@ def test_logged_loss_is_right_with_variable_lengths(loss_function: Callable[...,
             loss.backward()
             optimizer.step()
             assert f"{loss:.2f}" == f"{average:.2f}" == f"{COPIER_LOSS:.2f}"
-    assert model.calls[True] <= 2 + STEPS // 3
-    assert bool(model.calls[False]) == (loss_function in (reshaped_labels, compiled_loss))  # They read the length.
+    if loss_function is not compiled_loss:  # Whether the compiler reads the length depends on its version.
+        assert (model.calls[0] > 2 + STEPS // 3) is (loss_function is reshaped_labels)
 
 
 @pytest.mark.parametrize("interval", [1, 4])
@@ -124,32 +130,6 @@ def test_metrics_compare_outputs_with_their_own_labels(
             if step % interval == 0:
                 assert cross_entropy(model(tokens), tokens).item() < 2 * COPIER_LOSS  # A call only for logging.
                 assert (export(logits.argmax(-1)) == export(tokens)).all()
-
-
-class TokenSumCopier(Copier):
-    """Returns its part of a step's mean loss, as the language models of Transformers do."""
-
-    def forward(self, tokens: Tensor, *, labels: Tensor, num_items_in_batch: Tensor) -> Any:  # type: ignore[override]
-        total = functional.cross_entropy(self.table(tokens).transpose(1, 2), labels, reduction="sum")
-        return {"loss": total / num_items_in_batch}
-
-
-def test_losses_that_are_weighted_by_tokens_add_up_to_the_mean_of_the_step(split_run: Any) -> None:
-    model = TokenSumCopier()
-    optimizer = SGD(model.parameters(), 1e-6)
-    with split_run:
-        for step in range(STEPS):
-            batches = [torch.randint(VOCABULARY, (4, length)) for length in (3 + step, 40)]
-            labels = [tokens.index_fill(1, torch.arange(2), -100) for tokens in batches]
-            count = sum(batch.ne(-100).sum() for batch in labels)
-            logged = 0.0
-            for tokens, targets in zip(batches, labels, strict=True):
-                loss = model(tokens, labels=targets, num_items_in_batch=count)["loss"]
-                loss.backward()
-                logged += loss.item()
-            optimizer.step()
-            assert logged == pytest.approx(COPIER_LOSS, rel=0.01)
-    assert not model.calls[False]
 
 
 def test_mean_loss_that_the_script_multiplies_by_its_tokens_gets_the_new_count(split_run: Any) -> None:
@@ -186,18 +166,232 @@ def test_forward_passes_that_cannot_be_skipped_cause_a_warning(
     assert caplog.text.count("only the backward passes are split") == uses_numpy
 
 
-def test_collected_outputs_cause_a_warning(split_run: Any, caplog: pytest.LogCaptureFixture) -> None:
+# --- Side effects -------------------------------------------------------------------------------------------
+
+
+def keep_in_list(kept: list[Any], logits: Tensor) -> None:
+    kept.append(logits.detach())
+
+
+def keep_by_concatenation(kept: list[Any], logits: Tensor) -> None:
+    kept[:] = [torch.cat([*kept, logits.detach()])]
+
+
+def keep_by_assignment(kept: list[Any], logits: Tensor) -> None:
+    kept.append(torch.empty(4, 8, VOCABULARY))
+    kept[-1][:] = logits.detach()
+
+
+def keep_by_copy(kept: list[Any], logits: Tensor) -> None:
+    kept.append(torch.zeros(4, 8, VOCABULARY))
+    kept[-1].data.lerp_(logits.detach() * 2, 0.5)
+
+
+def keep_in_out_argument(kept: list[Any], logits: Tensor) -> None:
+    kept.append(torch.empty(4, 8, VOCABULARY))
+    torch.mul(logits.detach(), 2, out=kept[-1])
+
+
+def keep_deep_copy(kept: list[Any], logits: Tensor) -> None:
+    kept.append(copy.deepcopy(logits.detach()))
+
+
+@pytest.mark.parametrize("before_loss", [False, True])
+@pytest.mark.parametrize(
+    "keep",
+    [keep_in_list, keep_by_concatenation, keep_by_assignment, keep_by_copy, keep_in_out_argument, keep_deep_copy],
+)
+def test_outputs_that_the_script_keeps_belong_to_their_own_batches(
+    keep: Callable[[list[Any], Tensor], None], before_loss: bool, split_run: Any
+) -> None:
+    """A memory queue holds embeddings beside their labels, as in `CrossBatchMemory` (pytorch-metric-learning 2.9)."""
     model = Copier()
     optimizer = SGD(model.parameters(), 1e-6)
-    predictions = []
+    batches, kept = torch.randint(VOCABULARY, (STEPS + 1, 4, 8)), []
+    with split_run:
+        for tokens in batches:
+            logits = model(tokens)
+            if before_loss:
+                keep(kept, logits)
+            cross_entropy(logits, tokens).backward()
+            optimizer.step()
+            if not before_loss:
+                keep(kept, logits)
+    assert torch.equal(torch.cat(kept).argmax(-1), batches.flatten(0, 1))
+
+
+class Summing(nn.Linear):
+    """Adds its inputs to a state, in one of several ways."""
+
+    def __init__(self, kind: str) -> None:
+        super().__init__(1, 1)
+        self.kind = kind
+        self.attribute = torch.zeros(1)
+        self.history: list[Tensor] = []
+        self.count = 0
+        self.register_buffer("buffer", torch.zeros(1))
+
+    def forward(self, inputs: Tensor) -> Any:
+        if self.kind == "attribute":
+            total = self.attribute = self.attribute + inputs
+        elif self.kind == "list":
+            self.history.append(inputs)
+            total = sum(self.history)
+        elif self.kind == "counter":
+            self.count += 1
+            total = self.count * inputs
+        else:
+            total = self.buffer.add_(inputs).clone()
+        return super().forward(inputs), total
+
+
+@pytest.mark.parametrize("kind", ["attribute", "list", "counter", "buffer"])
+def test_forward_pass_that_changes_the_model_is_computed_for_every_batch(kind: str, split_run: Any) -> None:
+    model = Summing(kind)
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for step in range(STEPS):
+            output, total = model(torch.ones(1))
+            output.sum().backward()
+            assert kind == "buffer" or total.item() == step + 1  # The run's averages of a buffer arrive late.
+            optimizer.step()
+        assert split_run._gate.loop._replay.num_computed_calls == STEPS - 1
+
+
+def test_hidden_state_that_the_script_carries_is_that_of_the_previous_batch(split_run: Any) -> None:
+    model = nn.Linear(1, 1)
+    nn.init.ones_(model.weight), nn.init.ones_(model.bias)
+    inputs = []
+    model.register_forward_pre_hook(lambda _, args: inputs.append(round(args[0].item())))
+    optimizer, hidden = SGD(model.parameters(), 1e-9), torch.zeros(1)
     with split_run:
         for _ in range(STEPS):
-            tokens = torch.randint(VOCABULARY, (4, 8))
-            cross_entropy(logits := model(tokens), tokens).backward()
+            hidden = model(hidden.detach())
+            hidden.sum().backward()
             optimizer.step()
-            predictions.append(logits.argmax(-1))
-        assert torch.cat(predictions).shape == (4 * STEPS, 8)
-    assert "combines outputs of several training batches" in caplog.text
+    assert inputs[: STEPS - 1] == list(range(STEPS - 1))
+
+
+def test_features_from_a_forward_hook_belong_to_the_current_batch(split_run: Any) -> None:
+    model, features = Copier(), {}
+    model.table.register_forward_hook(lambda _, __, output: features.update(table=output))
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for tokens in torch.randint(VOCABULARY, (STEPS, 4, 8)):
+            cross_entropy(model(tokens), tokens).backward()
+            assert torch.equal(features["table"].argmax(-1), tokens)
+            optimizer.step()
+
+
+def test_exception_in_a_skipped_pass_names_the_cause_and_the_remedy(split_run: Any) -> None:
+    model, sizes = nn.Linear(2, 2), []
+    model.register_forward_hook(lambda _, __, output: sizes.append(len(output)))
+    optimizer = SGD(model.parameters(), 0.1)
+    with pytest.raises(IndexError) as failure, split_run:  # noqa: PT012
+        for _ in range(STEPS):
+            (model(torch.ones(3, 2)).sum() / sizes.pop()).backward()
+            optimizer.step()
+    [note] = failure.value.__notes__
+    assert "in a skipped micro-batch" in note
+    assert "loscar.should_compute()" in note
+
+
+def test_model_draws_from_no_global_generator_of_the_script(split_run: Any) -> None:
+    model, drawn = nn.Linear(2, 2), []
+    model.register_forward_hook(lambda *_: drawn.append((random.random(), np.random.rand(), torch.rand(1).item())))
+    optimizer = SGD(model.parameters(), 0.1)
+    with split_run:
+        for step in range(STEPS):
+            before = random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist()
+            model(torch.ones(2)).sum().backward()
+            assert step == 0 or before == (random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist())
+            optimizer.step()
+    assert len({number for numbers in drawn for number in numbers}) == 3 * len(drawn)
+
+
+# --- Passes that are skipped although the model is unusual --------------------------------------------------
+
+
+def test_operand_that_grows_gives_a_result_of_the_new_shape_without_a_forward_pass(split_run: Any) -> None:
+    model = Copier()
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for step in range(STEPS):
+            similarity = model(torch.randint(VOCABULARY, (4,))) @ torch.ones(VOCABULARY, 3 + step)
+            assert similarity.shape == (4, 3 + step)
+            similarity.logsumexp(1).mean().backward()
+            optimizer.step()
+    assert model.calls[0] <= 2 + STEPS // 3
+
+
+def test_input_whose_size_does_not_affect_the_output_needs_no_forward_pass(split_run: Any) -> None:
+    """A detector receives a different number of boxes with every batch, as in ultralytics 8.4."""
+
+    class Detector(Copier):
+        def forward(self, tokens: Tensor, boxes: Tensor) -> Any:  # type: ignore[override]
+            return self.table(tokens) * boxes.mean()
+
+    model = Detector()
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for step in range(STEPS):
+            model(torch.randint(VOCABULARY, (4,)), torch.ones(1 + step)).sum().backward()
+            optimizer.step()
+    assert model.calls[0] == 2 + STEPS // 3
+
+
+def test_frozen_model_around_separate_adapters_is_skipped(split_run: Any) -> None:
+    """The LoRA of kohya's sd-scripts keeps its adapters in their own network, and patches the frozen layers."""
+    base, adapter = Copier().requires_grad_(False), nn.Linear(VOCABULARY, VOCABULARY)
+    base.table.forward = lambda tokens, forward=base.table.forward: adapter(forward(tokens))  # type: ignore[misc]
+    optimizer = SGD(adapter.parameters(), 1e-3)
+    with split_run:
+        for _ in range(STEPS):
+            base(torch.randint(VOCABULARY, (4,))).sum().backward()
+            optimizer.step()
+    assert base.calls[0] == 2 + STEPS // 3
+
+
+def test_model_that_differentiates_in_its_forward_pass_can_be_computed_for_its_outputs(split_run: Any) -> None:
+    """A force field returns the gradient of its energy, as in MACE 0.3."""
+
+    class ForceField(nn.Linear):
+        def forward(self, positions: Tensor) -> Tensor:
+            energy = super().forward(positions.requires_grad_()).square().sum()
+            return torch.autograd.grad(energy, positions, create_graph=True)[0]
+
+    model = ForceField(3, 1)
+    optimizer = SGD(model.parameters(), 1e-3)
+    with split_run:
+        for step in range(STEPS):
+            forces = model(torch.randn(2 + step, 3))
+            assert forces.shape == (2 + step, 3)
+            forces.square().mean().backward()
+            optimizer.step()
+
+
+# --- Optimizer steps ----------------------------------------------------------------------------------------
+
+
+def test_optimizer_sees_no_zero_gradient_and_leaves_frozen_parameters_alone(split_run: Any) -> None:
+    """APOLLO (pytorch-optimizer 4.1) limits an update to 1.01 times the previous one, so one zero gradient stops it."""
+    updates = []
+
+    class Recording(Adam):
+        def step(self, closure: Any = None) -> Any:
+            updates.append([None if p.grad is None else bool(p.grad.any()) for p in model.parameters()])
+            return super().step(closure)
+
+    model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False))
+    optimizer = Recording(model.parameters(), weight_decay=0.1)
+    with split_run:
+        for step in range(STEPS):
+            model[0].requires_grad_(step < 9)
+            for inputs in torch.randn(2, 3, 2):
+                model(inputs).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    assert updates == 7 * [[True, True]] + 6 * [[None, True]]
 
 
 def test_noise_on_outputs_leaves_the_random_numbers_of_the_script_alone(split_run: Any) -> None:
@@ -214,6 +408,9 @@ def test_noise_on_outputs_leaves_the_random_numbers_of_the_script_alone(split_ru
 
 @pytest.mark.parametrize("variant", ["reentrant", "checkpoint", "module", "optimizer", "muon", "accelerate"])
 def test_weights_equal_those_of_a_loop_over_the_computed_batches(variant: str, split_run: Any) -> None:
+    if variant == "muon" and not hasattr(torch.optim, "Muon"):
+        pytest.skip("this version of PyTorch has no Muon")
+
     def train(*, is_reference: bool) -> Any:
         torch.manual_seed(0)
         model: Any = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Tanh(), nn.Linear(4, 4, bias=False))
@@ -256,6 +453,7 @@ def test_checkpointed_model_gets_the_gradient_of_its_own_dropout_mask(split_run:
             optimizer.zero_grad()
 
 
+@pytest.mark.skipif(torch.__version__ < "2.5", reason="this compiler still calls the modules of torch.nn")
 def test_compiled_training_step_is_refused(split_run: Any) -> None:
     model = nn.Linear(2, 2)
     optimizer = SGD(model.parameters(), 0.1)
@@ -265,7 +463,7 @@ def test_compiled_training_step_is_refused(split_run: Any) -> None:
         model(inputs).square().mean().backward()
         optimizer.step()
 
-    with pytest.raises(ConfigError, match="compile the model instead"), split_run:  # noqa: PT012
+    with pytest.raises(ConfigError, match="inside a compiled function"), split_run:  # noqa: PT012
         for _ in range(STEPS):
             train_step(torch.randn(3, 2))
 
@@ -299,7 +497,7 @@ def test_metric_in_numpy_needs_no_forward_passes_for_a_repeated_batch(finished_r
         cross_entropy(logits, tokens).backward()
         optimizer.step()
         if step == STEPS:
-            calls = dict(model.calls)
+            calls = list(model.calls)
     assert model.calls == calls
 
 
@@ -340,3 +538,128 @@ def test_episodes_end_after_the_run(finished_run: Callable[[], None]) -> None:
             assert sum(counts) < 1000
         torch.cat(log_probabilities).sum().backward()
         optimizer.step()
+
+
+# --- Loops that ask -----------------------------------------------------------------------------------------
+
+
+def make_schedulers(kind: str, optimizer: Any) -> Any:
+    warm_up, decay = LambdaLR(optimizer, lambda step: min(step + 1, 40) / 4), CosineAnnealingLR(optimizer, 9)
+    if kind == "sequential":
+        return SequentialLR(optimizer, [warm_up, decay], [4])
+    return ChainedScheduler([warm_up, decay]) if kind == "chained" else decay
+
+
+@pytest.mark.filterwarnings("ignore:The epoch parameter")
+@pytest.mark.parametrize("kind", ["sequential", "chained", "beyond its end"])
+def test_schedulers_of_all_optimizers_follow_the_steps_that_the_loop_skips(kind: str, split_run: Any) -> None:
+    def train() -> dict[tuple[int, int], list[float]]:
+        model, rates = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2), nn.Linear(2, 2)), {}
+        optimizers = [SGD(layer.parameters(), 0.01) for layer in model]
+        *per_step, per_epoch = (make_schedulers(kind, optimizer) for optimizer in optimizers)
+        for epoch in range(3):
+            for index, inputs in enumerate(torch.ones(7, 2)):
+                if not loscar.should_compute():
+                    continue
+                rates[epoch, index] = [optimizer.param_groups[0]["lr"] for optimizer in optimizers]
+                model(inputs).sum().backward()
+                for optimizer in optimizers:
+                    optimizer.step()
+                for scheduler in per_step:
+                    scheduler.step()
+            per_epoch.step()
+        return rates
+
+    with split_run:
+        computed = train()
+    expected = train()
+    assert len(computed) == 8
+    assert computed == {key: expected[key] for key in computed}
+
+
+@pytest.mark.parametrize(
+    ("accumulation", "interval", "reason"), [(1, 8, "only in some steps"), (4, 1, "differ in length")]
+)
+def test_scheduler_whose_skipped_steps_are_unknown_is_refused(
+    accumulation: int, interval: int, reason: str, split_run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _, batch: float(batch.step % 3 != 1))
+    model = nn.Linear(2, 2)
+    optimizer = SGD(model.parameters(), 0.01)
+    scheduler = CosineAnnealingLR(optimizer, 100)
+    with pytest.raises(ConfigError, match=reason), split_run:  # noqa: PT012
+        for _ in range(4):
+            for index, inputs in enumerate(torch.ones(10, 2)):
+                if not loscar.should_compute():
+                    continue
+                model(inputs).sum().backward()
+                if (index + 1) % accumulation == 0:
+                    optimizer.step()
+                    if index % interval == 0:
+                        scheduler.step()
+
+
+def test_gan_that_joins_late_keeps_the_random_numbers_of_the_script_and_may_count_its_batches(
+    split_run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WorkSplitter, "record_first_step", lambda *_: False)
+    both = nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 1)])
+    generator, critic = both
+    optimizers, count, states = [SGD(module.parameters(), 0.01) for module in both], 0, set()
+    with split_run:
+        for real in torch.ones(STEPS, 4, 2):
+            states.add(bytes(torch.get_rng_state().numpy()))
+            if not loscar.should_compute():
+                continue
+            critic(real).mean().backward()
+            optimizers[1].step()
+            (loss := critic(generator(torch.randn(4, 2))).mean()).backward()
+            optimizers[0].step()
+            count += 1
+            if count > 0:
+                assert math.isfinite(loss.item() / max(count, 1))
+    assert (count, len(states)) == (1 + STEPS // 3, 2)  # Only the first step draws from the script's generator.
+
+
+def test_loop_whose_batches_cannot_be_seen_is_warned(split_run: Any, caplog: pytest.LogCaptureFixture) -> None:
+    model = nn.Linear(2, 2)
+    optimizer = SGD(model.parameters(), 0.01)
+    with split_run:
+        for _ in range(STEPS):
+            if loscar.should_compute():
+                model(torch.ones(2)).sum().backward()
+            optimizer.step()
+    assert caplog.text.count("should_compute() sees no batch") == 1
+
+
+# --- Trainers -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("state", ["hidden", "count", "outputs"])
+def test_training_step_whose_loss_depends_on_the_previous_one_is_refused(state: str, split_run: Any) -> None:
+    lightning = pytest.importorskip("lightning")
+
+    class Module(lightning.LightningModule):  # type: ignore[name-defined]
+        def __init__(self) -> None:
+            super().__init__()
+            self.linear, self.hidden, self.count, self.outputs = nn.Linear(2, 2), torch.zeros(2), 0, []
+
+        def training_step(self, batch: Tensor) -> Tensor:
+            output = self.linear(batch + self.hidden) * (1 + self.count)
+            if state == "hidden":
+                self.hidden = output.detach()
+            self.count += state == "count"
+            self.outputs.append(output.detach())
+            return output.mean()
+
+        def on_train_epoch_end(self) -> None:
+            torch.stack(self.outputs)
+            self.outputs.clear()
+
+        def configure_optimizers(self) -> Any:
+            return SGD(self.parameters(), 0.01)
+
+    outcome = nullcontext() if state == "outputs" else pytest.raises(ConfigError, match=f"`{state}`")
+    with outcome, split_run:
+        lightning.Trainer(max_epochs=STEPS // 2, barebones=True).fit(Module(), DataLoader(torch.ones(2, 2)))

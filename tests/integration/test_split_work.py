@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import shutil
 import signal
 import sys
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +19,7 @@ from processes import Process, Processes, Server, descendants, status_of, wait_u
 from split_work_script import ACCUMULATION, STEPS
 from torch import Tensor, nn
 from torch.optim import LBFGS, SGD, Adam
+from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
@@ -67,6 +71,8 @@ def count_batches(records: list[dict[str, Any]]) -> Counter[float]:
         ("epochs", ACCUMULATION, 1),
         pytest.param("random_offsets", ACCUMULATION, 2, marks=pytest.mark.slow),  # It joins in its second step.
         pytest.param("stream", ACCUMULATION, 1, marks=pytest.mark.slow),
+        pytest.param("asking", ACCUMULATION, 1),
+        pytest.param("asking_in_part", ACCUMULATION, 1, marks=pytest.mark.slow),
         pytest.param("closure", 1, 1, marks=pytest.mark.slow),
         pytest.param("compiled", ACCUMULATION, 1, marks=pytest.mark.slow),
         pytest.param("ddp", ACCUMULATION, 1, marks=pytest.mark.slow),
@@ -75,7 +81,7 @@ def count_batches(records: list[dict[str, Any]]) -> Counter[float]:
 def test_each_batch_is_trained_once_and_all_scripts_save_the_final_model(
     kind: str, per_step: int, shared_steps: int, processes: Processes, tmp_path: Path
 ) -> None:
-    fleet = Fleet(processes, processes.server("--min-workers", "2", "--steps", str(STEPS)), kind, tmp_path)
+    fleet = Fleet(processes, processes.server("--min-workers", "2", "--split-work"), kind, tmp_path)
     for name in "ab":
         fleet.start(name, MEET_AT=str(shared_steps * per_step + 1))
     first, second = records = fleet.results("a", "b")
@@ -89,13 +95,17 @@ def test_each_batch_is_trained_once_and_all_scripts_save_the_final_model(
     # A new label beside a replayed output would give a loss near 8.
     for record in records:
         assert torch.tensor(record["losses"][-12 * per_step :]).mean() < 1.5
-    assert not any("start the server with --steps" in worker.err for worker in fleet.workers.values())
+    # A scaler omits the first of two shared steps.
+    account = f"{(STEPS + 1 - shared_steps) * per_step} trained, {per_step} repeated, 0 never trained"
+    for process in (fleet.server, *fleet.workers.values()):
+        assert f"micro-batches: {account}" in process.err
+        assert "next time" not in process.err
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("with_callback", [False, True], ids=["command", "callback"])
 @pytest.mark.parametrize(("kind", "library"), [("trainer", "transformers"), ("lightning", "lightning")])
-def test_trainers_need_no_step_count(
+def test_trainers_skip_whole_training_steps_and_log_the_loss_of_the_fleet(
     kind: str, library: str, with_callback: bool, processes: Processes, tmp_path: Path
 ) -> None:
     pytest.importorskip(library)
@@ -105,7 +115,11 @@ def test_trainers_need_no_step_count(
     first, second = records = fleet.results("a", "b")
 
     counts = count_batches(records)
-    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, (STEPS + 1) * ACCUMULATION)
+    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, (STEPS + (not with_callback)) * ACCUMULATION)
+    for record in records:
+        assert len(record["losses"]) <= len(record["trained"]) + 1  # One pass gives the first loss to log.
+        assert 0.02 < torch.tensor(record["logged"][-12:]).mean() < 1.5
+        assert len(set(record["logged"])) > (0.9 if kind == "trainer" else 0.5) * len(record["logged"])
     assert all(len(record["trained"]) > ACCUMULATION for record in records)
     assert first["rates"] == second["rates"]
     assert first["test_loss"] < 1.0
@@ -130,8 +144,8 @@ def test_late_and_resumed_workers_start_at_the_position_of_the_run_and_survive_a
     assert len(set(first["trained"]) & set(late["trained"])) == 2 * ACCUMULATION  # The passes before joining.
     assert 2 * ACCUMULATION < len(late["trained"]) < 0.75 * STEPS * ACCUMULATION
     assert len(resumed["trained"]) > ACCUMULATION
-    assert "start the server with --steps" not in fleet.workers["resumed"].err
-    assert "worker victim held about" in server.err
+    assert "next time" not in fleet.workers["resumed"].err
+    assert "micro-batches of worker victim to the workers that have not passed them" in server.err
 
 
 @pytest.mark.slow
@@ -176,21 +190,21 @@ def test_workers_survive_a_server_crash_and_save_after_a_stop(processes: Process
 
 
 @pytest.mark.slow
-def test_sharded_run_refuses_only_the_worker_with_another_accumulation(processes: Processes, tmp_path: Path) -> None:
+def test_sharded_run_refuses_only_the_worker_with_larger_steps(processes: Processes, tmp_path: Path) -> None:
     flags = "--min-workers", "1", "--run-name", "sharded", "--steps", str(STEPS)
     first = processes.server(*flags, "--shard", "0/2")
     second = processes.server(*flags, "--shard", "1/2")
     address = first.address
     first.address += f";{second.address}"
     fleet = Fleet(processes, first, "epochs", tmp_path)
-    fleet.start("a", MEET_AT=str(3 * ACCUMULATION))
-    wait_until(lambda: status_of(address).progress, "the server knows the loop", WORKER_DEADLINE_S)
+    fleet.start("a", MEET_AT=str(8 * ACCUMULATION))
+    wait_until(lambda: (status_of(address).progress or 0) > 5 / STEPS, "the server knows the loop", WORKER_DEADLINE_S)
     other = fleet.start("other", ACCUMULATION="6")
     assert other.wait(WORKER_DEADLINE_S) == ConfigError.exit_code, other.err
-    assert "48 steps of 6 micro-batches, but the run takes 48 steps of 3" in other.err
+    assert "has 48 samples in step" in other.err
     (tmp_path / "other.started").touch()
     [record] = fleet.results("a")
-    assert len(record["trained"]) == STEPS * ACCUMULATION
+    assert len(record["trained"]) > 0.7 * STEPS * ACCUMULATION
 
 
 @pytest.mark.slow
@@ -211,12 +225,115 @@ def test_two_ranks_cannot_split_work_but_save_after_an_early_end(
 
 
 @pytest.mark.slow
-def test_second_training_is_reported_as_skipped(processes: Processes, tmp_path: Path) -> None:
+def test_second_training_is_refused_at_once(processes: Processes, tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     fleet = Fleet(processes, processes.server("--min-workers", "1", "--split-work"), "trainer", tmp_path)
     worker = fleet.start("a", 0.0, TRAIN_TWICE="1")
-    fleet.results("a")
-    assert f"the script took {STEPS} steps after its first training" in worker.err
+    assert worker.wait(WORKER_DEADLINE_S) == ConfigError.exit_code
+    assert "it starts a second training" in worker.err
+
+
+@pytest.mark.slow
+def test_search_for_a_learning_rate_is_not_part_of_the_run(processes: Processes, tmp_path: Path) -> None:
+    pytest.importorskip("lightning")
+    fleet = Fleet(processes, processes.server("--min-workers", "1", "--split-work"), "lightning", tmp_path)
+    worker = fleet.start("a", 0.0, FIND_RATE="1")
+    [record] = fleet.results("a")
+    assert record["test_loss"] < 1.0
+    assert f"micro-batches: {STEPS * ACCUMULATION} trained, 0 repeated, 0 never trained" in worker.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "library"), [("trainer", "transformers"), ("lightning", "lightning")])
+def test_machines_with_unequal_micro_batches_train_every_sample_once(
+    kind: str, library: str, processes: Processes, tmp_path: Path
+) -> None:
+    pytest.importorskip(library)
+    fleet = Fleet(processes, processes.server("--min-workers", "2", "--split-work"), kind, tmp_path)
+    fleet.start("large", 0.04, ACCUMULATION="4", BATCH_SIZE="8", MEET_AT="5")
+    fleet.start("small", 0.02, ACCUMULATION="8", BATCH_SIZE="4", MEET_AT="9")
+    records = fleet.results("large", "small")
+    samples = [sample for record in records for sample in record["samples"]]
+    assert (len(set(samples)), len(samples)) == (STEPS * 32, (STEPS + 1) * 32)
+    assert all(len(record["samples"]) > STEPS * 32 / 5 for record in records)
+    assert records[0]["test_loss"] < 1.0
+
+
+SMALL_SCRIPT = """
+import sys, time, torch
+name, rate, corrupt = sys.argv[1], float(sys.argv[2]), int(sys.argv[3])
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 1, bias=False)
+model.register_forward_hook(lambda *_: time.sleep(0.03))
+optimizer, start = torch.optim.SGD(model.parameters(), rate), model.weight.detach().clone()
+for index, inputs in enumerate(torch.rand(150, 16, 8)):
+    loss = model(inputs).mean() * (float("inf") if index == corrupt else 1)
+    if not loss.isfinite():
+        continue
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+print("distance", (start - model.weight).mean().item() / (150 * 0.5 * rate))
+"""
+
+
+def start_small_script(processes: Processes, server: Server, directory: Path, name: str, *arguments: str) -> Process:
+    script = directory / "train.py"
+    if not script.exists():
+        script.write_text(SMALL_SCRIPT)
+    command = sys.executable, str(script), name, *arguments
+    return processes.loscar("worker", "--join", server.address, "--name", name, "--", *command, cwd=directory)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_sgd_without_accumulation_moves_as_far_as_on_one_machine(
+    names: str, processes: Processes, tmp_path: Path
+) -> None:
+    server = processes.server("--min-workers", str(len(names)), "--steps", "100")  # Too few, which must not matter.
+    workers = [start_small_script(processes, server, tmp_path, name, "0.01", "-1") for name in names]
+    assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0] * len(names), workers[0].err
+    [distance] = {float(worker.out.split()[-1]) for worker in workers}
+    assert distance == pytest.approx(1, abs=0.2)
+    assert f"micro-batches: 150 trained, {len(names) - 1} repeated, 0 never trained" in workers[0].err
+
+
+@pytest.mark.slow
+def test_worker_is_stopped_if_the_batches_drift_apart_and_other_settings_are_reported(
+    processes: Processes, tmp_path: Path
+) -> None:
+    server = processes.server("--min-workers", "2", "--split-work")
+    workers = [
+        start_small_script(processes, server, tmp_path, *words) for words in (("a", "0.01", "60"), ("b", "0.02", "60"))
+    ]
+    codes = [worker.wait(WORKER_DEADLINE_S) for worker in workers]
+    assert sorted(codes) == [0, ConfigError.exit_code]
+    stopped = workers[codes.index(ConfigError.exit_code)]
+    assert re.search(r"reads different batches from step \d+ on.*should_compute", stopped.err)
+    assert re.search(r"the optimizer's lr is 0.0[12] instead of 0.0[12]", stopped.err)
+    assert re.search(r"argument 2 is 0.0[12] instead of 0.0[12]", server.err)
+
+
+@pytest.mark.slow
+def test_finished_run_is_extended_and_a_rollback_trains_the_undone_steps_again(
+    processes: Processes, tmp_path: Path
+) -> None:
+    def train(steps: int, *resume: str) -> str:
+        server = processes.server("--min-workers", "1", "--steps", str(steps), *flags, "--resume", *resume)
+        model = make_model()
+        optimizer = SGD(model.parameters(), 0.1)
+        with loscar.attach(server.address):
+            for _ in range(steps):
+                loss_of(model).backward()
+                optimizer.step()
+        server.wait()
+        return server.err
+
+    flags = "--checkpoint-dir", str(tmp_path / "run"), "--recovery-timeout", "0s", "--linger", "0s"
+    assert "10 trained, 0 repeated, 0 never trained" in train(10)
+    first = shutil.copy(max((tmp_path / "run").glob("state-*")), tmp_path)
+    assert "30 trained, 0 repeated, 0 never trained" in train(30)
+    assert "20 trained, 0 repeated, 0 never trained" in train(20, str(first))
 
 
 # --- Scripts that are refused -------------------------------------------------------------------------------
@@ -276,9 +393,45 @@ def sharpness_aware(model: nn.Sequential, _: Any) -> None:
 
 
 @with_steps
-def recurrent(model: nn.Sequential, state: dict[str, Any]) -> None:
-    state["hidden"] = model(state.get("hidden", torch.ones(3, 2)).detach())
-    state["hidden"].sum().backward()
+def adversarial(model: nn.Sequential, _: Any) -> None:
+    for sign in (1, -1):
+        loss_of(model).backward()
+        model[1].weight.data.add_(sign * 0.01)
+
+
+def counter_behind_continue(model: nn.Sequential) -> None:
+    optimizer, step = SGD(model.parameters(), 0.1), 0
+    while step < 10:
+        if not loscar.should_compute():
+            continue
+        loss_of(model).backward()
+        optimizer.step()
+        step += 1
+
+
+def loading_after_asking(model: nn.Sequential) -> None:
+    optimizer, batches = SGD(model.parameters(), 0.1), iter(DataLoader(CountingDataset()))
+    for _ in range(10):
+        if loscar.should_compute():
+            model(next(batches)).sum().backward()
+        optimizer.step()
+
+
+def short_first_step(model: nn.Sequential) -> None:
+    optimizer = SGD(model.parameters(), 0.1)
+    for index in range(20):
+        if loscar.should_compute():
+            loss_of(model).backward()
+        if index % 4 == 0:
+            optimizer.step()
+
+
+def second_loop(model: nn.Sequential) -> None:
+    optimizer = SGD(model.parameters(), 0.1)
+    for _ in range(3):
+        loss_of(model).backward()
+        optimizer.step()
+    plain(model)
 
 
 @with_steps
@@ -320,7 +473,11 @@ REFUSALS = {
     gradient_penalty: "torch.autograd.grad",
     two_backward_calls: "backward more than once",
     sharpness_aware: "changes the weights between two backward passes",
-    recurrent: "hidden state",
+    adversarial: "changes the weights between two backward passes of one step",
+    counter_behind_continue: "skips the increment of `step`",
+    loading_after_asking: "loads a batch only if",
+    short_first_step: "later steps have more micro-batches",
+    second_loop: "continues to train after the run has ended at step 3",
     without_calls: "forward pass cannot be skipped",
     without_backward: "without a call of backward",
     plateau: "ReduceLROnPlateau",
@@ -338,7 +495,7 @@ def make_model() -> nn.Sequential:
 def test_unsupported_loop_is_refused_with_the_reason(
     train: Callable[[nn.Sequential], None], reason: str, processes: Processes
 ) -> None:
-    server = processes.server("--min-workers", "1", "--steps", "10")
+    server = processes.server("--min-workers", "1", "--split-work")
     backward = torch.autograd.backward
     with pytest.raises(ConfigError, match=f"cannot split the work of this script: .*{reason}"):  # noqa: SIM117
         with loscar.attach(server.address):
@@ -351,37 +508,84 @@ def plain(model: nn.Sequential, _: Any) -> None:
     loss_of(model).backward()
 
 
-def test_workers_that_cannot_take_part_are_refused(processes: Processes) -> None:
-    server = processes.server("--min-workers", "1", "--split-work")
-    session = loscar.join(server.address, make_model())
+def test_worker_that_would_train_all_micro_batches_is_refused(processes: Processes) -> None:
+    session = loscar.join(processes.server("--min-workers", "1", "--split-work").address, make_model())
     with pytest.raises(ConfigError, match="this worker would train all of it"):
         session.step()
-    with pytest.raises(ConfigError, match="needs the script's number of optimizer steps"):  # noqa: SIM117
-        with loscar.attach(server.address):
-            plain(make_model())
     session.close()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("steps", "consequence"), [(8, "its last steps were skipped"), (12, "it saved its files")])
-def test_wrong_step_count_is_reported_with_the_right_one(
-    steps: int, consequence: str, processes: Processes, caplog: pytest.LogCaptureFixture
-) -> None:
-    with loscar.attach(processes.server("--min-workers", "1", "--steps", str(steps)).address) as run:
-        plain(make_model())
-    assert run.finished
-    assert f"the script took 10 steps, not {steps}, so {consequence}" in caplog.text
-    assert "start the server with --steps 10" in caplog.text
+@pytest.mark.parametrize("optimizer_class", [SGD, partial(LBFGS, line_search_fn="strong_wolfe")], ids=["SGD", "LBFGS"])
+def test_asking_loop_may_do_what_replay_refuses(optimizer_class: Any, processes: Processes) -> None:
+    model = make_model()
+    optimizers = [optimizer_class(layer.parameters(), 0.01) for layer in model]
+    initial = [layer.weight.clone() for layer in model]
+
+    def closure() -> Any:
+        loss = torch.autograd.grad(loss_of(model), model[0].weight, create_graph=True)[0].norm()
+        loss.backward()
+        return loss
+
+    with loscar.attach(processes.server("--min-workers", "1", "--split-work").address) as run:
+        for _ in range(5):
+            if not loscar.should_compute():
+                continue
+            for optimizer in optimizers:
+                optimizer.zero_grad()
+                optimizer.step(closure)
+        assert run.finished
+    assert not any(torch.allclose(layer.weight, weight) for layer, weight in zip(model, initial, strict=True))
 
 
 @pytest.mark.slow
-def test_loop_that_includes_its_limit_is_not_told_to_raise_the_step_count(
-    processes: Processes, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    "length", [["--split-work"], ["--steps", "4"], ["--steps", "10"], ["--steps", "12"]], ids=" ".join
+)
+def test_all_steps_are_trained_whatever_the_step_count(
+    length: list[str], processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with loscar.attach(processes.server("--min-workers", "1", "--steps", "9").address) as run:
+    is_too_large = "12" in length
+    with loscar.attach(processes.server("--min-workers", "1", *length).address) as run:
         plain(make_model())
-    assert run.finished
-    assert "start the server with --steps" not in caplog.text
+        assert run.finished is not is_too_large
+    assert run.session is not None
+    assert run.session.steps == 10
+    assert ("the script took 10 steps, not 12" in caplog.text) is is_too_large
+
+
+@pytest.mark.slow
+def test_run_ends_with_a_loop_whose_last_micro_batches_make_up_no_step(processes: Processes) -> None:
+    model = make_model()
+    optimizer = SGD(model.parameters(), 0.1)
+    with loscar.attach(processes.server("--min-workers", "1", "--split-work").address) as run:
+        for index in range(14):
+            loss_of(model).backward()
+            if index % 4 == 3:
+                optimizer.step()
+        assert run.finished
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["--steps", "scheduler", None])
+def test_loop_that_saves_before_its_last_step_saves_the_final_model_or_is_warned(
+    source: str | None, processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    """nanoGPT (3adf61e) counts from 0 to `max_iters` inclusive, and saves at the top of its `while True` loop."""
+    model, step = make_model(), 0
+    optimizer = SGD(model.parameters(), 0.1)
+    scheduler = CosineAnnealingLR(optimizer, 9) if source == "scheduler" else StepLR(optimizer, 9)
+    length = ["--steps", "9"] if source == "--steps" else ["--split-work"]
+    with loscar.attach(processes.server("--min-workers", "1", *length).address) as run:
+        while step <= 9:
+            if step % 3 == 0:
+                model.state_dict()
+                assert run.finished is (step == 9 and source is not None)
+            loss_of(model).backward()
+            optimizer.step()
+            scheduler.step()
+            step += 1
+    assert ("next time --steps 9" in caplog.text) is (source is None)
 
 
 class ForwardingWrapper(nn.Module):

@@ -11,7 +11,7 @@ from scripted_server import RUN_ID, ScriptedServer, layout
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.data.micro_batch_schedule import MicroBatchReport
+from loscar_core.data.micro_batches import MicroBatchReport
 from loscar_core.errors import ModelMismatchError, RoundMismatchError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.messages import (
@@ -174,7 +174,7 @@ def test_persistently_false_step_count_advances_the_run_only_gradually() -> None
 def test_micro_batch_report_does_not_advance_a_run_that_does_not_split_work() -> None:
     server = ScriptedServer(config={"max_steps": 100}).start(1, 2)
     for _ in range(2):
-        server.send(2, Heartbeat(0, 0, micro_batches=MicroBatchReport(100, 1, position=100, num_queued=1)))
+        server.send(2, Heartbeat(0, 0, micro_batches=MicroBatchReport(1, trained=((0, 1 << 40),))))
     reply = server.last(2, HeartbeatReply)
     assert reply is not None
     assert (reply.steps, reply.micro_batches) == (0, None)

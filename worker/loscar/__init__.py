@@ -50,6 +50,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 if TYPE_CHECKING:
     from loscar._attach.attach import attach
+    from loscar._attach.loop_gate import should_compute
     from loscar._join import join
     from loscar.network_options import NetworkOptions
     from loscar.optim.lr_scheduler import lr_scheduler
@@ -83,6 +84,7 @@ __all__ = [
     "attach",
     "join",
     "lr_scheduler",
+    "should_compute",
 ]
 
 
@@ -94,6 +96,7 @@ _LAZY_MODULES = {
     "attach": "_attach.attach",
     "join": "_join",
     "lr_scheduler": "optim.lr_scheduler",
+    "should_compute": "_attach.loop_gate",
 }
 
 

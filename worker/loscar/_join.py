@@ -28,6 +28,7 @@ from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import encode_metadata, model_metadata
+from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
@@ -218,6 +219,7 @@ def join(
         4
     """
     install_default_handler()
+    check_private_api()
     _check_types(
         model=(model, nn.Module),
         name=(name, str | None),

@@ -36,8 +36,8 @@ COMMAND_GROUPS = {
                 "--listen",
                 "--advertise",
                 "--min-workers",
-                "--steps",
                 "--split-work",
+                "--steps",
                 "--duration",
                 "--checkpoint-dir",
                 "--resume",
@@ -45,7 +45,7 @@ COMMAND_GROUPS = {
                 "--max-bandwidth",
                 "--dashboard",
             ),
-            examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --steps 5000",),
+            examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --split-work",),
         ),
         "worker": Command(
             "run a training script or a built-in task as a worker",

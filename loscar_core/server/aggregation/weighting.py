@@ -30,7 +30,7 @@ class ContributionWeighting:
 
     Attributes:
         work_per_step: By worker name, a number that is proportional to the samples in one of the worker's steps. It is
-            known only in runs that split a script's work, where slow and fast workers take the same steps.
+            known only in runs that split a script's work, where a fast worker computes more micro-batches of a step.
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout, merge_precision: float) -> None:

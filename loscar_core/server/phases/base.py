@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from loscar_core.backports import StrEnum
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.data.sample_dispatcher import DataDispatcher
-from loscar_core.errors import DivergedError, JoinUrlRevokedError, LoscarError
+from loscar_core.errors import ConfigError, DivergedError, JoinUrlRevokedError, LoscarError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
@@ -26,7 +26,6 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
-from loscar_core.server.absence_warnings import AbsenceWarnings
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
@@ -105,8 +104,7 @@ class ServerState:
         self.members = MemberTable(limits, now)
         self.terms = TermTracker(limits)
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
-        self.micro_batches = MicroBatchScheduler(2 * limits.heartbeat_s)
-        self.absence_warnings = AbsenceWarnings(limits.recovery_timeout_s)
+        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
 
@@ -114,9 +112,6 @@ class ServerState:
         """Switch to `phase`, which must be an allowed successor of the current phase."""
         assert phase in PHASE_TRANSITIONS[self.phase], f"from {self.phase} to {phase}"
         self.phase = phase
-        if phase is ServerPhase.FINISHED:
-            for text in self.absence_warnings.pop_due():
-                self.warn(text)
 
     @property
     def replica(self) -> GlobalModelReplica | None:
@@ -177,8 +172,8 @@ class ServerState:
         self.effects += [fx.StreamRejected(peer, error), fx.CloseStream(peer, error=error)]
         member = self.members.by_peer.get(peer)
         if member is not None:
-            # A diverged or revoked worker exits, so the final round must not wait for its return.
-            exits = isinstance(error, DivergedError | JoinUrlRevokedError)
+            # The worker exits after these errors, so the final round must not wait for its return.
+            exits = isinstance(error, ConfigError | DivergedError | JoinUrlRevokedError)
             self.remove(member, LeaveReason.REJECTED, str(error), exits=exits)
 
     def dismiss(self, member: Member, reason: LeaveReason, detail: str) -> None:
@@ -195,13 +190,8 @@ class ServerState:
         else:
             self.data_dispatcher.on_leave(member.worker_id)
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
-        num_held = self.micro_batches.on_leave(member.worker_id, may_return=not permanently)
-        if num_held:
-            text = f"worker {member.name} held about {num_held} micro-batches, which no other worker will train"
-            if permanently or reason is LeaveReason.SUPERSEDED:
-                self.warn(text)
-            else:  # A worker that has only lost its stream keeps its queue. A restarted process does not.
-                self.absence_warnings.add(member.incarnation, text, self.now)
+        may_return = not permanently and reason is not LeaveReason.SUPERSEDED
+        self.micro_batches.on_leave(member.incarnation, self.now, may_return=may_return)
         self.handler.on_member_left(member, permanently=permanently)
 
     def future_deadlines(self, *times: float) -> list[float]:
@@ -305,9 +295,8 @@ class PhaseHandler:
         """Return the run time in seconds, or -1 before round 1."""
         return -1.0
 
-    def all_workers_done(self) -> bool:
-        """Return whether all members have taken their last step and no disconnected worker may return."""
-        return False
+    def find_reason_to_end(self) -> str | None:
+        """Return why the run can end now that a worker has taken its last step, or None if it has to continue."""
 
     @property
     def num_workers_awaited_at_start(self) -> int:

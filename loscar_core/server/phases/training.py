@@ -22,6 +22,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
+from loscar_core.server.phases import split_run
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.recovery.source_selection import StateId
 from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
@@ -107,6 +108,7 @@ class Training(PhaseHandler):
         self._lost_progress = MissingFinalUpdateTracker(self.aggregator)
         self._traffic = TrafficEstimator()
         self._has_postponed_buckets = False
+        self._has_reported_counts = False
         self._speed_check_s = server.now + SPEED_CHECK_INTERVAL_S
 
         # The server changes last, so that an error above leaves it in a phase that fits its handler.
@@ -122,7 +124,7 @@ class Training(PhaseHandler):
 
     def _report_changed_limits(self, recovered: RunConfig) -> None:
         """Log the limits of the run's length that this server sets differently from the previous one."""
-        for flag, limit in self.server.config.run_length_limits.items():
+        for flag, limit in recovered.with_server_overrides(self.server.config).run_length_limits.items():
             if limit != (previous := recovered.run_length_limits[flag]):
                 old, new = ("unlimited" if value is None else f"{value:.12g}" for value in (previous, limit))
                 self.server.warn(f"{flag} changes from {old} to {new} for the rest of the run")
@@ -414,6 +416,14 @@ class Training(PhaseHandler):
         """Whether the run ends with a round over the whole model that collects every worker's remaining training."""
         return self.server.config.final_round is FinalRound.DENSE
 
+    def _report_outcome(self) -> None:
+        """Log which training the final model lacks."""
+        if self._has_final_round:
+            self._report_lost_progress(self._lost_progress.on_run_finished())
+        if self.server.micro_batches.ledger.done and not self._has_reported_counts:
+            self._has_reported_counts = True
+            split_run.report_counts(self.server)
+
     def _report_lost_progress(self, reasons: dict[str, str]) -> None:
         """Record and log that the final model lacks the last training steps of these workers, and notify them."""
         lost_progress = self.server.ending.lost_progress
@@ -518,9 +528,8 @@ class Training(PhaseHandler):
             server.debug(change)
         next_plan = self._next_plan()
         elapsed_s = self.elapsed_s(self.now)
-        if next_plan.kind is RoundKind.END and self._has_final_round:
-            # This precedes the commit message, because workers leave as soon as they know of the end.
-            self._report_lost_progress(self._lost_progress.on_run_finished())
+        if next_plan.kind is RoundKind.END:
+            self._report_outcome()  # Before the commit message, because workers leave as soon as they know of the end.
         if slow is not None and next_plan.kind.is_regular:
             self._demote(slow)
             straggler = slow.straggler_aggregator
@@ -578,11 +587,12 @@ class Training(PhaseHandler):
         for message in self.aggregator.messages_announcing_open_round(self.elapsed_s(self.now)):
             self.server.broadcast(message)
 
-    def all_workers_done(self) -> bool:
-        all_done = self.server.phase is ServerPhase.RUNNING and all(
-            member.stats.report.done for member in self.members.workers()
-        )
-        return all_done and not self.aggregator.disconnected.reconnect_deadlines(self.now)
+    def find_reason_to_end(self) -> str | None:
+        if self.server.phase is not ServerPhase.RUNNING or self.aggregator.disconnected.reconnect_deadlines(self.now):
+            return None
+        if all(member.stats.report.done for member in self.members.workers()):
+            return "all workers have finished training"
+        return split_run.find_reason_to_end(self.server) if self.server.config.split_work else None
 
     def finish(self, reason: str) -> None:
         self._end(reason)
@@ -590,8 +600,8 @@ class Training(PhaseHandler):
 
     def _end(self, reason: str) -> None:
         """Enter the finished phase and end the stragglers' rounds."""
-        if self._has_final_round and self.server.phase is ServerPhase.RUNNING:
-            self._report_lost_progress(self._lost_progress.on_run_finished())
+        if self.server.phase is ServerPhase.RUNNING:
+            self._report_outcome()
         self.server.enter_phase(ServerPhase.FINISHED)
         self.aggregator.end()
         self.clock.ended_s = self.now

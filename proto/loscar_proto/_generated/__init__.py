@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "a8f0e3e45f50c2818edb009485c7e0880ec87199a8c26a9138b883c60a7e2dd6"
+SHA256 = "d92c9b09346a3ba5d3d39df3ff95b9f9be51c7a261a2c7e8a6fbebc744c0bfa0"

@@ -389,33 +389,87 @@ class DataAssignment(_message.Message):
     requested: int
     def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., low_watermark: _Optional[int] = ..., trained: _Optional[_Iterable[int]] = ..., assigned: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
 
+class MicroBatchLedger(_message.Message):
+    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks")
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    NUM_TRAINED_FIELD_NUMBER: _ClassVar[int]
+    NUM_REPEATED_FIELD_NUMBER: _ClassVar[int]
+    LOST_TICKS_FIELD_NUMBER: _ClassVar[int]
+    done: _containers.RepeatedScalarFieldContainer[int]
+    position: int
+    num_trained: int
+    num_repeated: int
+    lost_ticks: int
+    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ...) -> None: ...
+
+class StepFingerprint(_message.Message):
+    __slots__ = ("step", "digest", "num_micro_batches", "num_samples")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    NUM_MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    NUM_SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    digest: int
+    num_micro_batches: int
+    num_samples: int
+    def __init__(self, step: _Optional[int] = ..., digest: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ...) -> None: ...
+
+class ScriptSetting(_message.Message):
+    __slots__ = ("name", "value")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    value: str
+    def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+
 class MicroBatchReport(_message.Message):
-    __slots__ = ("total_steps", "per_step", "position", "frontier", "num_queued", "compute_s", "skip_s", "lookahead_s")
-    TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "ledger", "compute_s", "skip_s", "lookahead_s", "steps", "settings")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
-    NUM_QUEUED_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    TRAINED_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
     COMPUTE_S_FIELD_NUMBER: _ClassVar[int]
     SKIP_S_FIELD_NUMBER: _ClassVar[int]
     LOOKAHEAD_S_FIELD_NUMBER: _ClassVar[int]
-    total_steps: int
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     per_step: int
+    total_steps: int
+    takes_whole_steps: bool
+    generation: int
     position: int
     frontier: int
-    num_queued: int
+    held: _containers.RepeatedScalarFieldContainer[int]
+    trained: _containers.RepeatedScalarFieldContainer[int]
+    ledger: MicroBatchLedger
     compute_s: float
     skip_s: float
     lookahead_s: float
-    def __init__(self, total_steps: _Optional[int] = ..., per_step: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., num_queued: _Optional[int] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ...) -> None: ...
+    steps: _containers.RepeatedCompositeFieldContainer[StepFingerprint]
+    settings: _containers.RepeatedCompositeFieldContainer[ScriptSetting]
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "numbers")
+    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
-    NUMBERS_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    CELLS_PER_STEP_FIELD_NUMBER: _ClassVar[int]
+    LARGEST_SHARE_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
     frontier: int
-    numbers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, frontier: _Optional[int] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
+    held: _containers.RepeatedScalarFieldContainer[int]
+    ledger: MicroBatchLedger
+    cells_per_step: int
+    largest_share: float
+    loss: float
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "data", "micro_batches")
@@ -640,10 +694,12 @@ class HeartbeatReply(_message.Message):
     def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., micro_batches: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ...) -> None: ...
 
 class LogMessage(_message.Message):
-    __slots__ = ("text",)
+    __slots__ = ("text", "is_informational")
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    IS_INFORMATIONAL_FIELD_NUMBER: _ClassVar[int]
     text: str
-    def __init__(self, text: _Optional[str] = ...) -> None: ...
+    is_informational: bool
+    def __init__(self, text: _Optional[str] = ..., is_informational: bool = ...) -> None: ...
 
 class Goodbye(_message.Message):
     __slots__ = ("reason", "detail")
@@ -732,7 +788,7 @@ class AllReduceResult(_message.Message):
     def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "next_micro_batch")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -749,7 +805,7 @@ class SavedState(_message.Message):
     DATA_FIELD_NUMBER: _ClassVar[int]
     LOST_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     PENDING_STOP_REASON_FIELD_NUMBER: _ClassVar[int]
-    NEXT_MICRO_BATCH_FIELD_NUMBER: _ClassVar[int]
+    MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
@@ -759,8 +815,8 @@ class SavedState(_message.Message):
     data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
     lost_progress: _containers.ScalarMap[str, str]
     pending_stop_reason: str
-    next_micro_batch: int
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., next_micro_batch: _Optional[int] = ...) -> None: ...
+    micro_batches: MicroBatchLedger
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
     __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down")

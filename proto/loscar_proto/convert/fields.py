@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.data.micro_batches import ScriptSetting
 from loscar_core.data.sample_ranges import DataAssignment, SampleRange
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
@@ -208,6 +209,19 @@ def config_from_pb(message: pb.RunConfig) -> RunConfig:
         raise MalformedMessageError(f"invalid run configuration: {error}") from None
 
 
+def ranges_to_pb(ranges: Sequence[SampleRange]) -> list[int]:
+    return [number for numbers in ranges for number in numbers]
+
+
+def ranges_from_pb(numbers: Sequence[int], description: str = "invalid range") -> tuple[SampleRange, ...]:
+    check_at_most(len(numbers), "number of range endpoints", MAX_RANGE_ENDPOINTS)
+    pairs = tuple(zip(numbers[::2], numbers[1::2], strict=True))
+    for start, stop in pairs:
+        if not start < stop <= MAX_COUNTER:
+            raise MalformedMessageError(f"{description} [{start}, {stop})")
+    return pairs
+
+
 def assignment_to_pb(assignment: DataAssignment) -> pb.DataAssignment:
     return pb.DataAssignment(
         name=assignment.name,
@@ -215,21 +229,14 @@ def assignment_to_pb(assignment: DataAssignment) -> pb.DataAssignment:
         seed=assignment.seed,
         is_itemized=assignment.is_itemized,
         low_watermark=assignment.low_watermark,
-        trained=[number for numbers in assignment.trained for number in numbers],
-        assigned=[number for numbers in assignment.assigned for number in numbers],
+        trained=ranges_to_pb(assignment.trained),
+        assigned=ranges_to_pb(assignment.assigned),
         requested=assignment.requested,
     )
 
 
 def assignment_from_pb(message: pb.DataAssignment) -> DataAssignment:
-    def read_ranges(numbers: Sequence[int]) -> tuple[SampleRange, ...]:
-        check_at_most(len(numbers), "number of range endpoints", MAX_RANGE_ENDPOINTS)
-        pairs = tuple(zip(numbers[::2], numbers[1::2], strict=True))
-        for start, stop in pairs:
-            if not start < stop <= MAX_COUNTER:
-                raise MalformedMessageError(f"dataset {message.name!r}: invalid sample range [{start}, {stop})")
-        return pairs
-
+    read_ranges = partial(ranges_from_pb, description=f"dataset {message.name!r}: invalid sample range")
     return DataAssignment(
         sanitize_text(message.name),
         check_at_most(message.length, "dataset length", MAX_DOMAIN),
@@ -298,6 +305,7 @@ CONVERTER = DataclassConverter(
         RoundPlan: (plan_to_pb, plan_from_pb),
         RunConfig: (config_to_pb, config_from_pb),
         DataAssignment: (assignment_to_pb, assignment_from_pb),
+        tuple[SampleRange, ...]: (ranges_to_pb, ranges_from_pb),
         SelectionKind: (lambda kind: kind.selector.code, selection_from_pb),
         dict[bytes, InclusionEntry]: (lambda table: inclusion_to_pb(table) if table else None, inclusion_from_pb),
     },
@@ -313,6 +321,8 @@ CONVERTER = DataclassConverter(
         },
         (m.StopRun, "reason"): sanitize_text,
         "detail": sanitize_text,
+        (ScriptSetting, "name"): sanitize_text,
+        (ScriptSetting, "value"): sanitize_text,
         "device": sanitize_text,
         "text": sanitize_text,
         "error": sanitize_text,

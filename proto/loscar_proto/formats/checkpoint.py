@@ -14,6 +14,7 @@ import numpy as np
 from google.protobuf.message import DecodeError, Message
 from numpy.typing import NDArray
 
+from loscar_core.data.micro_batches import MicroBatchLedger
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
@@ -173,7 +174,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         data=map(assignment_to_pb, saved.data),
         lost_progress=saved.lost_progress,
         pending_stop_reason=saved.pending_stop_reason,
-        next_micro_batch=saved.next_micro_batch,
+        micro_batches=CONVERTER.to_pb(saved.micro_batches),
     )
 
 
@@ -192,7 +193,7 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
         data=tuple(map(assignment_from_pb, message.data)),
         pending_stop_reason=message.pending_stop_reason,
         lost_progress=dict(message.lost_progress),
-        next_micro_batch=check_at_most(message.next_micro_batch, "micro-batch number"),
+        micro_batches=CONVERTER.from_pb(MicroBatchLedger, message.micro_batches),
     )
 
 

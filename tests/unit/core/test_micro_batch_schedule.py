@@ -3,139 +3,229 @@
 from __future__ import annotations
 
 import heapq
+import math
+import random
 from collections import Counter
+from dataclasses import replace
+from fractions import Fraction
 from itertools import count, pairwise
 
 import pytest
 
-from loscar_core.data.micro_batch_schedule import (
-    MAX_QUEUED_MICRO_BATCHES,
+from loscar_core.data.micro_batch_schedule import MAX_OLD_GAPS, MicroBatchCounts, MicroBatchScheduler
+from loscar_core.data.micro_batches import (
+    MAX_HELD_MICRO_BATCHES,
+    TICKS_PER_STEP,
     MicroBatchAssignment,
     MicroBatchCursor,
     MicroBatchReport,
-    MicroBatchScheduler,
+    count_ticks,
 )
-from loscar_core.errors import ConfigError, MalformedMessageError
+from loscar_core.errors import MalformedMessageError
 
-TOTAL = 3000
+STEPS = 400
 SKIP_S = 0.002
 HEARTBEAT_S = 2.0
 
 
 class SimulatedWorker:
-    def __init__(self, compute_s: float, joins_s: float = 0.0) -> None:
+    """A loop of `STEPS` steps. `lengths` gives the numbers of micro-batches of the steps that have no `per_step`."""
+
+    def __init__(
+        self,
+        compute_s: float = 0.1,
+        *,
+        per_step: int = 3,
+        joins_s: float = 0.0,
+        fails_s: float = math.inf,
+        lengths: dict[int, int] | None = None,
+    ) -> None:
         self.compute_s = compute_s
+        self.per_step = per_step
         self.joins_s = joins_s
+        self.fails_s = fails_s
         self.cursor = MicroBatchCursor()
-        self.computed: list[int] = []
+        self.trained: list[tuple[int, int]] = []
         self.wait_times: list[float] = []
         self.finished_s: float | None = None
+        self._lengths = lengths or {}
+        self._step = self._index = 0
+        self._begun: list[tuple[int, int]] = []
 
     def report(self) -> MicroBatchReport:
-        cursor = self.cursor
-        return MicroBatchReport(
-            TOTAL // 3, 3, cursor.position, cursor.frontier, len(cursor.queue), self.compute_s, SKIP_S, 6.0
-        )
+        lookahead_s = 6.0 if self.finished_s is None else 0.0
+        report = self.cursor.make_report(self.per_step)
+        return replace(report, compute_s=self.compute_s, skip_s=SKIP_S, lookahead_s=lookahead_s)
+
+    def advance(self, now: float) -> float:
+        """Begin the next micro-batch, and return how long it takes."""
+        if self._index == self._lengths.get(self._step, self.per_step):
+            self.cursor.on_update(applies=True)
+            self.trained += self._begun
+            self._begun = []
+            self._step, self._index = self._step + 1, 0
+            self.cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
+        if self._step == STEPS:
+            self.finished_s = now
+            return math.inf
+        is_own = self.cursor.is_own(self._step, self._index, self.per_step)
+        if is_own is None:
+            self.wait_times.append(now)
+            return 0.05
+        self.cursor.begin(self._step, self._index, self.per_step, is_own=is_own)
+        self._begun += [(self._step, self._index)] * is_own
+        self._index += 1
+        return self.compute_s if is_own else SKIP_S
 
 
-def simulate(workers: list[SimulatedWorker], *, rtt_s: float = 1.0, restart_s: float | None = None) -> float:
-    """Run the workers' loops to their end, losing every fifth reply, and return the time that this takes."""
-    scheduler = MicroBatchScheduler(2 * HEARTBEAT_S)
-    order = count()
+def simulate(*workers: SimulatedWorker, restart_s: float = math.inf, seed: int = 0) -> MicroBatchScheduler:
+    """Run the workers' loops to their end over a round trip of 1 s that loses a fifth of the replies."""
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    generator, order = random.Random(seed), count()
     events: list[tuple[float, int, str, int, MicroBatchAssignment | None]] = []
     for index, worker in enumerate(workers):
-        events += [(worker.joins_s, next(order), kind, index, None) for kind in ("heartbeat", "loop")]
-    heapq.heapify(events)
-    heartbeats = count(1)
-    while events:
+        heapq.heappush(events, (worker.joins_s + generator.random(), next(order), "heartbeat", index, None))
+        heapq.heappush(events, (worker.joins_s, next(order), "loop", index, None))
+    while events and events[0][0] < math.inf:
         now, _, kind, index, reply = heapq.heappop(events)
-        worker = workers[index]
-        if restart_s is not None and now >= restart_s:
-            scheduler, restart_s = MicroBatchScheduler(2 * HEARTBEAT_S), None
-        if worker.finished_s is not None:
-            continue
-        if reply is not None:
+        worker, key = workers[index], bytes([index])
+        if now >= restart_s:
+            scheduler, restart_s = MicroBatchScheduler(HEARTBEAT_S), math.inf
+        if now >= worker.fails_s:
+            if kind == "loop":
+                scheduler.on_leave(key, now, may_return=False)
+        elif reply is not None:
             worker.cursor.on_assignment(reply)
-        elif kind == "heartbeat":
-            reply = scheduler.on_report(bytes([index]), worker.report(), now)
-            if next(heartbeats) % 5:
-                heapq.heappush(events, (now + rtt_s, next(order), "reply", index, reply))
-            heapq.heappush(events, (now + HEARTBEAT_S, next(order), kind, index, None))
-        elif worker.cursor.position == TOTAL:
-            worker.finished_s = now
-            scheduler.on_leave(bytes([index]))
+        elif kind == "loop":
+            heapq.heappush(events, (now + worker.advance(now), next(order), kind, index, None))
         else:
-            is_own = worker.cursor.begin_next()
-            if is_own:
-                worker.computed.append(worker.cursor.position - 1)
-            elif is_own is None:
-                worker.wait_times.append(now)
-            heapq.heappush(events, (now + (worker.compute_s if is_own else SKIP_S), next(order), kind, index, None))
-    return max(worker.finished_s or 0.0 for worker in workers)
+            scheduler.record(key, str(index), worker.report(), now)
+            scheduler.release_departed(now)
+            reply = scheduler.assign(key, now)
+            if generator.random() > 0.2:
+                heapq.heappush(events, (now + 1.0, next(order), "reply", index, reply))
+            if worker.finished_s is None:
+                heapq.heappush(events, (now + HEARTBEAT_S, next(order), kind, index, None))
+    return scheduler
 
 
-@pytest.mark.parametrize("speeds", [(1, 1, 1), (1, 0.5, 0.25), (1, 0.02)])
+def count_trained(*workers: SimulatedWorker) -> Counter[tuple[int, int]]:
+    return Counter(batch for worker in workers for batch in worker.trained)
+
+
+@pytest.mark.parametrize("speeds", [(1, 1, 1), (1, 0.5, 0.25), (1, 0.05)])
 def test_each_micro_batch_is_computed_once_in_about_the_ideal_time(speeds: tuple[float, ...]) -> None:
-    workers = [SimulatedWorker(0.1 / speed) for speed in speeds]
-    duration_s = simulate(workers)
-    assert sorted(number for worker in workers for number in worker.computed) == list(range(TOTAL))
-    assert duration_s < 1.1 * TOTAL * 0.1 / sum(speeds)
-    assert max(workers[0].wait_times) < 10, "only the first assignments are waited for"
+    workers = [SimulatedWorker(0.3 / speed) for speed in speeds]
+    scheduler = simulate(*workers)
+    assert count_trained(*workers) == Counter((step, index) for step in range(STEPS) for index in range(3))
+    assert scheduler.counts == MicroBatchCounts(3 * STEPS, 0, 0)
+    assert max(worker.finished_s or 0.0 for worker in workers) < 1.1 * 3 * STEPS * 0.3 / sum(speeds)
+    assert max(scheduler.shares().values()) == pytest.approx(1 / sum(speeds), abs=0.1)
 
 
 def test_assignments_are_interleaved_although_a_round_trip_takes_ten_micro_batches() -> None:
-    workers = [SimulatedWorker(0.1) for _ in range(3)]
-    simulate(workers)
+    workers = [SimulatedWorker() for _ in range(3)]
+    simulate(*workers)
     for worker in workers:
-        gaps = Counter(later - earlier for earlier, later in pairwise(worker.computed))
+        gaps = Counter(later - earlier for earlier, later in pairwise(3 * step + i for step, i in worker.trained[100:]))
         assert gaps[2] + gaps[3] + gaps[4] > 0.9 * gaps.total()
         assert worker.cursor.stride == pytest.approx(3, abs=0.3)
 
 
 def test_late_worker_starts_at_the_position_of_the_others() -> None:
-    first, late = workers = [SimulatedWorker(0.1), SimulatedWorker(0.1, joins_s=100.0)]
-    assert simulate(workers) < 100 + 1.1 * 100
-    assert min(late.computed) > 1000
-    assert sorted(first.computed + late.computed) == list(range(TOTAL))
+    first, late = SimulatedWorker(), SimulatedWorker(joins_s=40.0)
+    assert simulate(first, late).counts == MicroBatchCounts(3 * STEPS, 0, 0)
+    assert min(late.trained) > (120, 0)
+    assert len(late.trained) > 300
 
 
-def test_restarted_server_continues_after_the_assignments_of_the_previous_one() -> None:
-    workers = [SimulatedWorker(0.1) for _ in range(3)]
-    simulate(workers, restart_s=49.5)
-    counts = Counter(number for worker in workers for number in worker.computed)
-    at_stake = 2 * HEARTBEAT_S * 3 / 0.1  # The assignments that only some workers had received.
-    assert TOTAL - len(counts) + sum(times > 1 for times in counts.values()) <= at_stake
+@pytest.mark.parametrize("sizes", [(4, 8), (8, 4), (3, 4), (6, 4), (1, 5)])
+def test_loops_with_unequal_micro_batches_cover_every_step_once(sizes: tuple[int, int]) -> None:
+    workers = [SimulatedWorker(0.4 / sizes[0], per_step=sizes[0]), SimulatedWorker(0.4 / sizes[1], per_step=sizes[1])]
+    workers[1].joins_s = 10.0
+    counts = simulate(*workers).counts
+    parts = sorted(
+        (step + Fraction(index, w.per_step), Fraction(1, w.per_step)) for w in workers for step, index in w.trained
+    )
+    assert [start for start, _ in parts[1:]] + [STEPS] == [start + length for start, length in parts]
+    assert counts == MicroBatchCounts(len(parts), 0, 0)
+    assert all(len(worker.trained) > 0.4 * STEPS * worker.per_step for worker in workers)
 
 
-def test_disconnected_worker_receives_its_assignments_when_it_returns() -> None:
-    scheduler = MicroBatchScheduler(5.0)
-    report = MicroBatchReport(100, 4, compute_s=1.0, lookahead_s=2.0)
-    assert scheduler.on_report(b"a", report, 0.0).numbers == (0, 1, 2)
-    assert scheduler.on_leave(b"a", may_return=True) == 3
-    assert scheduler.on_report(b"b", report, 1.0).numbers == (3, 4, 5)
-    assert scheduler.on_report(b"a", report, 1.0).numbers == (0, 1, 2)
+def test_short_and_long_steps_are_trained_and_counted_exactly() -> None:
+    lengths = {step: 1 + step % 7 for step in range(0, STEPS, 5)}
+    workers = [SimulatedWorker(lengths=lengths) for _ in range(3)]
+    counts = simulate(*workers).counts
+    expected = Counter((step, index) for step in range(STEPS) for index in range(lengths.get(step, 3)))
+    assert count_trained(*workers) == expected
+    assert counts == MicroBatchCounts(len(expected), 0, 0)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_work_of_a_failed_worker_is_reassigned_where_it_was_not_passed_and_the_rest_is_counted(seed: int) -> None:
+    survivor, victim = SimulatedWorker(), SimulatedWorker(fails_s=30.0)
+    counts = simulate(survivor, victim, seed=seed).counts
+    num_untrained = 3 * STEPS - len(count_trained(survivor, victim))
+    assert counts.trained + counts.never_trained == 3 * STEPS
+    # What the victim has trained since its last report is lost with it.
+    assert num_untrained <= counts.never_trained <= num_untrained + HEARTBEAT_S / victim.compute_s
+    assert num_untrained < 40, "it held 40 to 60"
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_account_survives_a_server_without_a_checkpoint(seed: int) -> None:
+    workers = [SimulatedWorker() for _ in range(3)]
+    counts = simulate(*workers, restart_s=20.0, seed=seed).counts
+    trained = count_trained(*workers)
+    assert counts.never_trained == 3 * STEPS - len(trained)
+    # A report whose reply was lost with the previous server may be counted again.
+    assert len(trained) <= counts.trained <= len(trained) + 2 * HEARTBEAT_S / 0.1
+    assert counts.never_trained + trained.total() - len(trained) <= 2 * HEARTBEAT_S * 3 / 0.1
+
+
+def request(scheduler: MicroBatchScheduler, key: bytes, now: float, **fields: object) -> list[float]:
+    """Report a loop with four micro-batches per step, and return the bounds of its ranges, in micro-batches."""
+    report = replace(MicroBatchReport(4, compute_s=1.0, lookahead_s=2.0), **fields)  # type: ignore[arg-type]
+    scheduler.record(key, key.decode(), report, now)
+    scheduler.release_departed(now)
+    return [4 * tick / TICKS_PER_STEP for ticks in scheduler.assign(key, now).held for tick in ticks]
+
+
+def test_disconnected_worker_keeps_its_assignments_for_one_heartbeat_interval() -> None:
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    assert request(scheduler, b"a", 0.0) == [0, 3]
+    scheduler.on_leave(b"a", 0.0, may_return=True)
+    assert request(scheduler, b"b", 1.0) == [3, 6]
+    assert request(scheduler, b"a", 1.0) == [0, 3]
+    scheduler.on_leave(b"a", 1.0, may_return=True)
+    assert request(scheduler, b"b", 3.0, lookahead_s=5.0) == [0, 6]
+    assert request(scheduler, b"a", 3.0, held=((0, TICKS_PER_STEP // 2),))[0] == 6
+
+
+def test_joining_worker_of_unknown_speed_gets_little_although_another_looks_far_ahead() -> None:
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    request(scheduler, b"new", 0.0, compute_s=0.1, lookahead_s=0.2)
+    request(scheduler, b"old", 0.0, compute_s=0.5, lookahead_s=30.0)
+    assert 4 * count_ticks(scheduler.workers[b"new"].held) / TICKS_PER_STEP <= 4
 
 
 def test_queue_is_bounded_for_a_worker_that_reports_no_duration() -> None:
-    scheduler = MicroBatchScheduler(5.0)
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
     for _ in range(3):
-        assert len(scheduler.on_report(b"a", MicroBatchReport(10**9, 4), 0.0).numbers) == MAX_QUEUED_MICRO_BATCHES
+        assert request(scheduler, b"a", 0.0, compute_s=0.0) == [0, MAX_HELD_MICRO_BATCHES]
 
 
-def test_different_loops_and_invalid_reports_are_rejected() -> None:
-    scheduler = MicroBatchScheduler(5.0)
-    scheduler.on_report(b"a", MicroBatchReport(100, 4), 0.0)
-    with pytest.raises(ConfigError, match="100 steps of 2 micro-batches, but the run takes 100 steps of 4"):
-        scheduler.on_report(b"b", MicroBatchReport(100, 2), 0.0)
+def test_ledger_stays_short_and_keeps_counting_old_gaps() -> None:
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    for step in range(1000):
+        trained = ((step * TICKS_PER_STEP, step * TICKS_PER_STEP + TICKS_PER_STEP // 4),)
+        request(scheduler, b"a", 0.0, position=trained[0][1], trained=trained)
+    assert len(scheduler.ledger.done) <= MAX_OLD_GAPS + 2
+    assert scheduler.counts == MicroBatchCounts(1000, 0, 3 * 999)
+
+
+def test_invalid_reports_are_rejected() -> None:
     with pytest.raises(MalformedMessageError, match="counts"):
-        MicroBatchReport(100, 0)
+        MicroBatchReport(0)
     with pytest.raises(MalformedMessageError, match="durations"):
-        MicroBatchReport(100, 1, skip_s=float("nan"))
-
-
-def test_misconfigured_worker_does_not_move_the_position_of_a_resumed_run() -> None:
-    scheduler = MicroBatchScheduler(5.0, position=400)
-    scheduler.on_report(b"a", MicroBatchReport(200, 64, compute_s=1.0, lookahead_s=2.0), 0.0)
-    scheduler.on_leave(b"a", may_return=True)
-    assignment = scheduler.on_report(b"a", MicroBatchReport(200, 4, compute_s=1.0, lookahead_s=1.0), 1.0)
-    assert assignment.numbers == (400, 401)
+        MicroBatchReport(1, skip_s=float("nan"))

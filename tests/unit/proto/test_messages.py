@@ -18,7 +18,14 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
-from loscar_core.data.micro_batch_schedule import MAX_LOOKAHEAD_S, MicroBatchReport
+from loscar_core.data.micro_batches import (
+    MAX_LOOKAHEAD_S,
+    MicroBatchAssignment,
+    MicroBatchReport,
+    ScriptSetting,
+    StepFingerprint,
+    TickRange,
+)
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
@@ -141,6 +148,7 @@ def of_type(hint: Any, name: str = "") -> st.SearchStrategy[Any]:
         memoryview: st.binary(max_size=3)
         | st.integers(4000, 6000).map(lambda n: memoryview(bytes(range(250)) * 24)[:n]),
         type(None): st.none(),
+        TickRange: st.lists(U62, min_size=2, max_size=2, unique=True).map(lambda bounds: tuple(sorted(bounds))),
         Layout: layouts(),
         Shard: st.integers(1, 1024).flatmap(lambda n: st.builds(Shard, st.integers(0, n - 1), st.just(n))),
         TermHistory: term_histories(),
@@ -193,8 +201,14 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"slot": st.integers(0, (1 << 31) - 1), "heartbeat_s": interval, "lease_s": interval}
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
     if cls is MicroBatchReport:
-        special = dict.fromkeys(("total_steps", "per_step", "position", "frontier"), st.integers(1, 1 << 30))
+        special = dict.fromkeys(("per_step", "position", "frontier"), st.integers(1, 1 << 12))
         special |= dict.fromkeys(("compute_s", "skip_s", "lookahead_s"), st.floats(0, MAX_LOOKAHEAD_S))
+    if cls is MicroBatchAssignment:
+        special = {"largest_share": st.floats(0.01, 1), "loss": st.none() | TIMES, "cells_per_step": st.integers(1, 9)}
+    if cls is StepFingerprint:
+        special = {"digest": U32}
+    if cls is ScriptSetting:
+        special = {"name": LINES, "value": LINES}
     if cls is DataAssignment:
         ends = st.lists(U62, max_size=3, unique=True).map(sorted)
         ranges = ends.map(lambda bounds: tuple(pairwise(bounds)))

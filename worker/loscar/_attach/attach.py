@@ -33,10 +33,12 @@ from loscar._attach.model_discovery import (
     trainable_parameters,
 )
 from loscar._attach.schedule_check import ScheduleCutOffCheck
+from loscar._attach.trainer_loops import is_tuning
 from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import pre_step_hook
+from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError
@@ -114,6 +116,7 @@ class AttachContext:
         return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
+        check_private_api()
         if self._splitter is None:  # With split data, only the batches from before joining can be identical.
             self._batches.start()
         self._schedule.start()
@@ -134,9 +137,7 @@ class AttachContext:
         self._loader_patch.close()
         self._data.close()
         if self._gate is not None:
-            self._gate.close()
-            if error is None:
-                self._gate.check_step_count()
+            self._gate.close(error)
         run_finished = exc_type is RunFinishedExit
         if self.session is not None:
             self.session.__exit__(*((None, None, None) if run_finished else (exc_type, error, traceback)))
@@ -147,7 +148,9 @@ class AttachContext:
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
-            if is_in_backward():
+            if is_tuning():
+                self._restart_gate()
+            elif is_in_backward():
                 after_backward(partial(self._join_after_step, optimizer))
             else:
                 self._join(optimizer)
@@ -160,6 +163,17 @@ class AttachContext:
             self._start_gate_if_needed(self.session, optimizer)
         if self._exit_on_finish and self.session.finished and optimizer not in self._unrelated:
             raise RunFinishedExit
+
+    def explain(self, error: BaseException) -> None:
+        """Add a note to an exception that the script has raised in a skipped pass."""
+        if self._gate is not None:
+            self._gate.explain(error)
+
+    def _restart_gate(self) -> None:
+        """Forget the passes so far, because they are not part of the training."""
+        assert self._gate is not None
+        self._gate.close()
+        self._gate = LoopGate()
 
     def _join_after_step(self, optimizer: Optimizer) -> None:
         """Join at the end of the first backward pass in which optimizers have stepped, and count it as one step."""
@@ -174,7 +188,7 @@ class AttachContext:
             if session.finished:
                 self._gate = LoopGate()
                 self._gate.start(session, optimizer)
-        elif self._gate.has_started:
+        elif self._gate.loop is not None:
             return
         elif session.status.splits_work:
             self._gate.start(session, optimizer, split_data=self._splitter is not None)

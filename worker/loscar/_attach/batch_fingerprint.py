@@ -5,8 +5,7 @@ be constants, such as masks, so they count only if the second step has inputs th
 Otherwise, and if the modules are called from compiled code, the first gradient serves as the fingerprint. It is equal
 only on workers that have the same initial weights too, which a fixed seed usually gives them.
 
-In a run that splits the script's work, the server warns about different fingerprints instead. Only the first step's
-inputs count there: constants do no harm, and gradients differ between kinds of hardware.
+In a run that splits the script's work, the batches must be equal instead. `BatchHasher` summarizes one of every step.
 
 Inputs are observed through `Module._compiled_call_impl`. A global forward hook would miss keyword arguments, and
 `torch.compile` would trace it. The attribute is reset for the duration of each call, so the compiler does not see it.
@@ -19,15 +18,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from hashlib import blake2b
+from itertools import islice
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.optimizer_hooks import pre_step_hook
+from loscar._torch.private_api import disable_dynamo
 
 MAX_SAMPLED_VALUES = 1024
 """Number of evenly spaced values by which a tensor is represented."""
@@ -36,6 +36,10 @@ MAX_INPUT_DEPTH = 4
 """Number of nested containers in which tensors are looked for."""
 
 MAX_GRADIENT_TENSORS = 16
+MAX_HASHED_TENSORS = 8
+
+MAX_HASHED_FLOATS = 16
+"""Few values are unlikely to include one that two machines round differently."""
 
 MIN_DISTINCT_GRADIENT_VALUES = 8
 """A gradient with fewer distinct values, such as that of a few scalars under an L1 loss, can be equal by chance."""
@@ -63,13 +67,10 @@ class BatchFingerprinter:
 
     def on_join(self, servers: ServerGroup | None) -> None:
         """Continue with the second step, if the first was observed and this rank talks to the server."""
-        if self._num_first_step_inputs is None or servers is None:
+        if self._num_first_step_inputs is None or servers is None or servers.status.splits_work:
             self.close()
             return
         self._servers = servers
-        if servers.status.splits_work:
-            self._report(b"".join(self._inputs))
-            return
         self._steps_at_join = servers.stats.steps
         self._set_observing(observing=True)
 
@@ -103,17 +104,52 @@ class BatchFingerprinter:
             self._servers.stats.batch_fingerprint = int.from_bytes(blake2b(summary, digest_size=8).digest(), "little")
             self._servers.primary_connection.request_heartbeat()
 
-    @_disable_dynamo
+    @disable_dynamo
     def record_call(self, inputs: object) -> None:
         """Record the data among a module's inputs. Activations are left out, because they depend on the weights."""
         with suppress(Exception):  # Tensors under `vmap` or on the meta device, for example, have no readable values.
             tensors = [tensor for tensor in _iter_tensors(inputs) if tensor.grad_fn is None]
+            if any(type(tensor).__name__ == "FakeTensor" for tensor in tensors):
+                return  # The compiler of PyTorch 2.4 calls modules like this, and fails if their values are read.
             if any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing():
                 return
             # Rounding hides most differences between the arithmetic of two machines.
             samples = [_sample(tensor) for tensor in tensors if not isinstance(tensor, nn.Parameter)]
             if samples:
                 self._inputs.append(_digest(s.bfloat16() if s.is_floating_point() else s for s in samples))
+
+
+class BatchHasher:
+    """Summarizes consecutive batches in numbers that are equal on all machines that read the same data."""
+
+    def __init__(self) -> None:
+        self._previous_integers = b""
+
+    @disable_dynamo
+    def digest(self, data: object) -> int:
+        """Return a 32-bit hash of a batch, or 0 if it has no tensors.
+
+        Integers such as labels and tokens are preferred, because augmentation and hardware rarely change them.
+        """
+        with suppress(Exception):  # A tensor subclass may not support these operations.
+            tensors = list(islice(_iter_tensors(data), MAX_HASHED_TENSORS))
+            integers = [_sample(tensor) for tensor in tensors if not tensor.is_floating_point()]
+            summary = _digest(integers)
+            is_constant = summary == self._previous_integers
+            self._previous_integers = summary
+            if is_constant or not integers:
+                summary = _digest(_sample(tensor, MAX_HASHED_FLOATS).bfloat16() for tensor in tensors)
+            return int.from_bytes(summary[:4], "little") if tensors else 0
+        return 0
+
+
+def has_tensors(data: object) -> bool:
+    return next(_iter_tensors(data), None) is not None
+
+
+def count_samples(data: object) -> int:
+    """Return the first dimension of the first tensor in a batch, or 0 if there is none."""
+    return next((len(tensor) for tensor in _iter_tensors(data) if tensor.dim()), 0)
 
 
 def _update_interception() -> None:
@@ -150,9 +186,9 @@ def _iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
             yield from _iter_tensors(item, depth + 1)
 
 
-def _sample(tensor: Tensor) -> Tensor:
-    """Return at most `MAX_SAMPLED_VALUES` values of a tensor as a flat tensor on the CPU."""
-    stride = (1 + tensor.numel() // MAX_SAMPLED_VALUES) | 1  # An odd stride does not stay in one column.
+def _sample(tensor: Tensor, count: int = MAX_SAMPLED_VALUES) -> Tensor:
+    """Return at most `count` values of a tensor as a flat tensor on the CPU."""
+    stride = (1 + tensor.numel() // count) | 1  # An odd stride does not stay in one column.
     return tensor.detach().reshape(-1)[::stride].cpu()
 
 

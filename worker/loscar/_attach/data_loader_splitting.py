@@ -21,9 +21,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from loscar._sync.ddp_ranks import multi_rank_split_error
+from loscar._torch.private_api import LoaderIterator
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 
@@ -195,7 +195,7 @@ class DataLoaderSplitter:
         """Within this block, make shuffled loaders that are iterated with gradients read server-assigned samples."""
 
         def installing_sampler(method: Callable[..., None]) -> Callable[..., None]:
-            def patched(iterator: _BaseDataLoaderIter, loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
+            def patched(iterator: LoaderIterator, loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
                 if torch.is_grad_enabled():
                     self.install_sampler(loader)
                 method(iterator, loader, *args, **kwargs)
@@ -203,14 +203,14 @@ class DataLoaderSplitter:
             return patched
 
         # Subclasses such as torchdata's StatefulDataLoader override `__iter__`, but every pass starts in one of these.
-        originals = {name: getattr(_BaseDataLoaderIter, name) for name in ("__init__", "_reset")}
+        originals = {name: getattr(LoaderIterator, name) for name in ("__init__", "_reset")}
         for name, method in originals.items():
-            setattr(_BaseDataLoaderIter, name, installing_sampler(method))
+            setattr(LoaderIterator, name, installing_sampler(method))
         try:
             yield
         finally:
             for name, method in originals.items():
-                setattr(_BaseDataLoaderIter, name, method)
+                setattr(LoaderIterator, name, method)
 
     def require_shuffled_loader(self) -> None:
         """Raise ConfigError if no loader shuffles a dataset."""

@@ -1,4 +1,4 @@
-"""Patches `DataLoader` iterators, to learn which dataset a script reads and to stop loading batches after the run."""
+"""Patches `DataLoader` iterators, to learn which batches a script reads and to stop loading them after the run."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch.utils.data import IterableDataset
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from loscar._attach.loop_gate import LoopGate
+from loscar._torch.private_api import LoaderIterator
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,20 +41,25 @@ class LoaderWatcher:
     def __init__(self, get_gate: Callable[[], LoopGate | None]) -> None:
         self.latest: Any = None
         self._get_gate = get_gate
-        self._first_batches: WeakKeyDictionary[_BaseDataLoaderIter, _FirstBatch] = WeakKeyDictionary()
-        self._original_next = _BaseDataLoaderIter.__next__
+        self._first_batches: WeakKeyDictionary[LoaderIterator, _FirstBatch] = WeakKeyDictionary()
+        self._original_next = LoaderIterator.__next__
 
     def start(self) -> None:
-        def next_batch(iterator: _BaseDataLoaderIter) -> Any:
+        def next_batch(iterator: LoaderIterator) -> Any:
             self.latest = iterator._dataset
             gate = self._get_gate()
-            if gate is not None and gate.is_skipping_all and torch.is_grad_enabled():
-                return self._next_after_run(iterator, gate.num_passes)
-            return self._original_next(iterator)
+            if gate is None or gate.loop is None or not torch.is_grad_enabled():
+                return self._original_next(iterator)
+            if gate.is_skipping_all:
+                return self._next_after_run(iterator, gate.loop.num_passes)
+            gate.before_loading()
+            batch = self._original_next(iterator)
+            gate.on_batch_loaded(batch)
+            return batch
 
-        _BaseDataLoaderIter.__next__ = next_batch  # type: ignore[method-assign, assignment]
+        LoaderIterator.__next__ = next_batch  # type: ignore[method-assign, assignment]
 
-    def _next_after_run(self, iterator: _BaseDataLoaderIter, num_passes: int) -> Any:
+    def _next_after_run(self, iterator: LoaderIterator, num_passes: int) -> Any:
         if isinstance(iterator._dataset, IterableDataset) or not hasattr(iterator._index_sampler, "__len__"):
             return self._original_next(iterator)
         # With persistent workers, one iterator serves all epochs.
@@ -72,6 +77,6 @@ class LoaderWatcher:
         return batch
 
     def close(self) -> None:
-        _BaseDataLoaderIter.__next__ = self._original_next  # type: ignore[method-assign]
+        LoaderIterator.__next__ = self._original_next  # type: ignore[method-assign]
         self._first_batches.clear()
         self.latest = None

@@ -43,11 +43,21 @@ def record_optimizer_order() -> Iterator[None]:
         Optimizer.__init__ = original_init  # type: ignore[method-assign]
 
 
+def subclasses_of(cls: type) -> set[type]:
+    """Return `cls` and all classes that derive from it."""
+    return {cls}.union(*map(subclasses_of, type.__subclasses__(cls)))
+
+
 def live_instances(cls: type[T]) -> list[T]:
-    """Return all instances of `cls` in this process."""
-    num_frozen = gc.get_freeze_count()  # gc.get_objects() omits frozen objects.
+    """Return all instances of `cls`, which must be defined in Python, in this process.
+
+    Such instances refer to their class. A list of all objects would also hold the tuples that other threads are still
+    building, which makes those threads fail.
+    """
+    classes = subclasses_of(cls)
+    num_frozen = gc.get_freeze_count()  # The search omits frozen objects.
     gc.unfreeze()
-    instances = [obj for obj in gc.get_objects() if issubclass(type(obj), cls)]
+    instances = [obj for obj in gc.get_referrers(*classes) if type(obj) in classes]
     if num_frozen:
         gc.freeze()
     return instances

@@ -2,8 +2,12 @@
 
 A script goes on to compute its loss and metrics from that output and from the labels of the new batch, which do not
 belong together. The results of these operations are therefore replayed too, so that the script logs the values of the
-last computed micro-batch. If the script does something with an output for which there is no recording, such as an
-occasional metric or a conversion to NumPy, the forward pass is computed after all, without gradients.
+last computed micro-batch.
+
+That is right only if the forward pass has no side effects, and if its result reaches only the loss and the log. The
+forward pass is computed after all if it changes an attribute, or if a replayed tensor is written into another tensor,
+outlives the next pass, leaves PyTorch, or meets an operation for which there is no recording. Replayed tensors then
+receive their true values in place.
 
 Calls and operations are identified by their call stack. A call is replayed only if its output has reached a training
 loss before, so evaluations always run. The training thread owns these objects.
@@ -11,33 +15,41 @@ loss before, so evaluations always run. The training thread owns these objects.
 
 from __future__ import annotations
 
-import logging
+import math
 import sys
+import traceback
+import weakref
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch._compile import _disable_dynamo
-from torch.utils import _pytree as pytree
 from torch.utils import checkpoint
 
 from loscar._attach.model_discovery import live_instances
-
-log = logging.getLogger("loscar.worker")
+from loscar._attach.side_effects import ModuleState, OwnRandomNumbers
+from loscar._attach.work_splitting import cannot_split_error
+from loscar._torch.private_api import disable_dynamo, pytree
 
 VALUE_EXPORTS = frozenset({"numpy", "tolist", "__array__", "__dlpack__"})
 """Tensor methods that hand values to code whose results cannot be replayed."""
 
 MULTIPLICATIONS = frozenset({"mul", "mul_", "__mul__", "__rmul__", "__imul__"})
 
-IGNORED_LABEL = -100
-"""The label of tokens that the losses of PyTorch and Transformers leave out."""
+IN_PLACE_OPERATORS = frozenset({"__setitem__", "__set__", "__iadd__", "__isub__", "__imul__", "__itruediv__"})
+
+STATE_CHECK_INTERVAL = 16
+"""A call's side effects are checked in each of its first few computations, and then in one of this many."""
+
+FIRST_STATE_CHECKS = 4
+
+READS_VALUES = "the script needs the model's true outputs, for example for a metric in NumPy"
+KEEPS_VALUES = "the script keeps the model's outputs beyond their batch"
 
 CallSite = tuple[tuple[str, int], ...]
 
@@ -57,11 +69,15 @@ class _Output(Tensor):
     """A tensor that derives from a model's output. A scalar has this type only while the script builds its loss."""
 
     replay: OutputReplay
-    is_replayed: bool
-    pass_number: int
+    placeholder: _Placeholder | None = None  # None if the values are true.
+    pass_number = 0
+
+    @property
+    def is_replayed(self) -> bool:
+        return self.placeholder is not None
 
     @classmethod
-    @_disable_dynamo
+    @disable_dynamo
     def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         with torch._C.DisableTorchFunctionSubclass():
@@ -78,15 +94,34 @@ class _Output(Tensor):
         return format(_as_plain(self), format_spec)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
+        self.make_true()
         return _as_plain(self).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
     def __deepcopy__(self, memo: Any) -> Tensor:
+        self.make_true()
         return _as_plain(self).detach().clone()
+
+    def make_true(self) -> None:
+        if self.is_replayed and _as_plain(self).dim():
+            self.replay.compute_replayed(self.pass_number, KEEPS_VALUES)
+
+
+class _Placeholder:
+    """Stands for a replayed tensor in the record of a pass, without keeping that tensor alive."""
+
+    def __init__(self, tensor: _Output) -> None:
+        self.tensor = weakref.ref(tensor)
+        self.is_scalar = _as_plain(tensor).dim() == 0
+        self.true_value: Tensor | None = None
 
 
 def _as_plain(tensor: Tensor) -> Tensor:
     with torch._C.DisableTorchFunctionSubclass():
         return tensor.as_subclass(Tensor) if isinstance(tensor, _Output) else tensor
+
+
+def _shapes(leaves: Iterable[Any]) -> list[torch.Size]:
+    return [_as_plain(leaf).shape for leaf in leaves if isinstance(leaf, Tensor) and not leaf.is_nested]
 
 
 class _Recording:
@@ -96,6 +131,7 @@ class _Recording:
         leaves, self._structure = pytree.tree_flatten(value)
         self._requires_grad = [isinstance(leaf, Tensor) and leaf.requires_grad for leaf in leaves]
         self._leaves = [self._detach(leaf) for leaf in leaves]
+        self.shapes = _shapes(self._leaves)
         self.has_loss = any(
             has_grad and leaf.dim() == 0 for has_grad, leaf in zip(self._requires_grad, leaves, strict=True)
         )
@@ -107,13 +143,6 @@ class _Recording:
         # Scripts scale a loss in place, and CUDA graphs reuse its memory.
         plain = _as_plain(leaf).detach()
         return plain if plain.dim() else plain.clone()
-
-    def scale_loss(self, factor: Tensor) -> None:
-        """Multiply the scalars that required gradients by `factor`."""
-        self._leaves = [
-            leaf * factor.to(leaf) if has_grad and leaf.dim() == 0 else leaf
-            for has_grad, leaf in zip(self._requires_grad, self._leaves, strict=True)
-        ]
 
     def rebuild(self, like: _Recording | None = None) -> Any:
         """Return the value. Its tensors require gradients if they did, or if those of the recording `like` did."""
@@ -130,37 +159,70 @@ class _Recording:
 
 @dataclass(slots=True)
 class _ModelCall:
-    """The last computed call of a module from one call site."""
+    """What is known about the calls of a module from one call site.
 
-    output: _Recording
-    input_shapes: list[torch.Size]
-    token_fraction: Tensor | None
+    Attributes:
+        output: The output of the last computed call, or None while the next one is being computed.
+        free_inputs: Positions of the input tensors whose first dimension has changed without changing the output's.
+        changed_attribute: An attribute that the last checked computation has changed, or None.
+    """
 
-    def reweight_loss(self, token_fraction: Tensor | None) -> None:
-        """Give the loss the weight of a new batch, so that the losses of a step add up to a mean over tokens."""
-        if token_fraction is not None and self.token_fraction is not None:
-            self.output.scale_loss(token_fraction / self.token_fraction)
-            self.token_fraction = token_fraction
+    output: _Recording | None = None
+    input_shapes: list[torch.Size] = field(default_factory=list)
+    output_shapes: list[torch.Size] = field(default_factory=list)
+    free_inputs: set[int] = field(default_factory=set)
+    changed_attribute: str | None = None
+    num_computed: int = 0
 
+    def record(self, output: _Recording, input_shapes: list[torch.Size]) -> None:
+        if output.shapes == self.output_shapes and len(input_shapes) == len(self.input_shapes):
+            self.free_inputs.update(i for i, shape in enumerate(input_shapes) if shape[:1] != self.input_shapes[i][:1])
+        self.output, self.output_shapes, self.input_shapes = output, output.shapes, input_shapes
 
-def _token_fraction(kwargs: dict[str, Any]) -> Tensor | None:
-    """Return a batch's fraction of the labels in its step, if a Transformers model weights its loss with that."""
-    labels, total = kwargs.get("shift_labels", kwargs.get("labels")), kwargs.get("num_items_in_batch")
-    if not isinstance(labels, Tensor) or total is None:
-        return None
-    count = labels.ne(IGNORED_LABEL).sum().clamp(min=1)
-    return count / torch.as_tensor(total).to(count.device).sum().clamp(min=1)
+    def has_shapes(self, input_shapes: list[torch.Size], dimensions: slice = slice(None)) -> bool:
+        """Return whether inputs agree with the recorded ones in these dimensions, except for the free inputs."""
+        pairs = enumerate(zip(input_shapes, self.input_shapes, strict=False))
+        is_equal = all(new[dimensions] == old[dimensions] or i in self.free_inputs for i, (new, old) in pairs)
+        return is_equal and len(input_shapes) == len(self.input_shapes)
 
 
 @dataclass(slots=True)
 class _ReplayedCall:
-    """A call of a module or an operation whose result came from a recording."""
+    """A call of a module or an operation whose result is not true, with `_Placeholder`s for the replayed tensors."""
 
     function: Callable[..., Any]
-    args: Any
-    kwargs: Any
-    result: list[Any]  # The leaves.
+    arguments: Any
+    result: list[_Placeholder | None]  # For each leaf.
     autocast_dtype: torch.dtype | None
+    input_versions: list[int] | None  # Only for a module.
+
+
+class _Operation(NamedTuple):
+    """The result of an operation in a computed pass, or None if it cannot be replayed, and its operands' shapes."""
+
+    result: _Recording | None
+    operand_shapes: list[torch.Size]
+
+
+def _written_value(name: str, args: Any, kwargs: Any) -> Any:
+    """Return the argument that an operation changes in place, or None."""
+    is_in_place = name in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
+    return args[0] if is_in_place and args else kwargs.get("out")
+
+
+def _unless_checkpointed(site: CallSite, random_numbers: AbstractContextManager[None]) -> AbstractContextManager[None]:
+    """Return `random_numbers`, except in checkpointed code, which is repeated later with the script's generators."""
+    return nullcontext() if any(filename == checkpoint.__file__ for filename, _ in site) else random_numbers
+
+
+def _versions(value: Any) -> list[int]:
+    return [leaf._version for leaf in pytree.tree_leaves(value) if type(leaf) is Tensor and not leaf.is_inference()]
+
+
+def _enclosing_modules() -> list[nn.Module]:
+    """Return the modules whose calls are running, innermost first."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return [frame.f_locals["self"] for frame in frames if frame.f_code is nn.Module._call_impl.__code__]
 
 
 def _weights_loss(name: str, args: Any) -> bool:
@@ -183,39 +245,38 @@ class OutputReplay:
     """Intercepts the calls of the modules that hold trained parameters, and replays them in skipped passes.
 
     It begins with the outermost modules. If a training pass does not call one of them, the script presumably calls its
-    submodules directly, so those are intercepted from then on.
+    submodules directly, so those are intercepted from then on. If a frozen module calls one of them, as it does with
+    adapters that are kept outside of it, the frozen module is intercepted.
 
     Args:
         parameters: The trained parameters.
-        should_skip: Returns whether the current pass is skipped. It must give one answer until `end_pass`.
+        should_skip: Returns whether the pass with these inputs is skipped. It must give one answer until `end_pass`.
         is_training: Returns whether the run still trains. Afterward, the script's training metrics have no meaning.
-        on_carried_state: Called if the model receives an output of an earlier pass, such as an RNN's hidden state.
-        seed: Seed of the CPU's random numbers within the model. It should differ between workers.
+        random_numbers: The generators for code that only some machines run.
 
     Attributes:
         was_called: Whether the current pass has made a call that has been part of training before.
         was_skipped: Whether the current pass has an output without an autograd graph.
         has_outputs: Whether the current pass has called an intercepted module at all.
         num_computed_calls: Number of intercepted calls that were not replayed.
-        num_calls_for_logging: How many of them belonged to skipped passes.
+        reasons_to_compute: How often each reason has made a skipped pass compute its forward pass.
         is_suspended: Whether a module or a backward pass is running, in which nothing is intercepted.
     """
 
     def __init__(
         self,
         parameters: list[Tensor],
-        should_skip: Callable[[], bool],
+        should_skip: Callable[[object], bool],
         is_training: Callable[[], bool],
-        on_carried_state: Callable[[], None],
-        seed: int,
+        random_numbers: OwnRandomNumbers,
     ) -> None:
         self.was_called = False
         self.was_skipped = False
         self.has_outputs = False
         self.num_computed_calls = 0
-        self.num_calls_for_logging = 0
+        self.reasons_to_compute: Counter[str] = Counter()
         self._should_skip = should_skip
-        self._on_carried_state = on_carried_state
+        self._random_numbers = random_numbers
         self._is_training = is_training
         self._trained_ids = set(map(id, parameters))
         self._device_type = parameters[0].device.type
@@ -224,14 +285,16 @@ class OutputReplay:
         self._calls: dict[Hashable, _ModelCall] = {}
         self._training_sites: set[Hashable] = set()
         self._reached_sites: set[Hashable] = set()  # Sites whose output the current backward pass has reached.
-        self._operations: dict[Hashable, list[_Recording | None]] = {}  # None if the result cannot be replayed.
-        self._replayed: list[_ReplayedCall] = []  # Of the latest pass, in their order.
+        self._operations: dict[Hashable, list[_Operation]] = {}
+        self._replayed: dict[int, list[_ReplayedCall]] = {}  # Of the latest two passes, by their number.
         self._repetitions: Counter[Hashable] = Counter()  # Of each operation in the current pass.
         self._pass_number = 0
-        self._random_state = torch.Generator().manual_seed(seed).get_state()
+        self._has_new_interceptor = False  # Whether a frozen module was found to call the intercepted ones.
+        self._latest_pass = 0  # The last one that has called the model.
+        self._last_training_pass = -1  # The outputs of later passes have no meaning, because the run has finished.
+        self._loop_owners = _enclosing_modules()  # A script may run its whole loop inside a module.
         self._has_other_shapes = False  # Whether a replayed output was computed for inputs of another shape.
         self._has_outdated_shapes = False  # Whether such an output had to be computed after the end of the run.
-        self._has_warned = False
         self.is_suspended = False
         owners = [module for module in live_instances(nn.Module) if self._is_trained(module)]
         inner_ids = {id(child) for module in owners for child in module.children()}
@@ -245,7 +308,7 @@ class OutputReplay:
     @property
     def can_replay(self) -> bool:
         """Whether a call that is part of training has been found, or may still be found among the submodules."""
-        return bool(self._training_sites or self._unconfirmed)
+        return bool(self._training_sites or self._unconfirmed) or self._has_new_interceptor
 
     def close(self) -> None:
         """Restore the modules, and release the recorded tensors."""
@@ -290,11 +353,14 @@ class OutputReplay:
             if getattr(module.forward, "__func__", None) is nn.Module.forward:  # A container, such as ModuleList.
                 self._intercept(module.children())
                 continue
-            self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.
             self._unconfirmed.add(module)
-            # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
-            # `setattr` would not do: wrappers, such as Lightning Fabric's, pass it on to the module that they call.
-            vars(module)["_compiled_call_impl"] = self._make_interceptor(module)
+            self._install_interceptor(module)
+
+    def _install_interceptor(self, module: nn.Module) -> None:
+        self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.
+        # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
+        # `setattr` would not do: wrappers, such as Lightning Fabric's, pass it on to the module that they call.
+        vars(module)["_compiled_call_impl"] = self._make_interceptor(module)
 
     def _make_interceptor(self, module: nn.Module) -> Callable[..., Any]:
         call = self._original_calls[module] or module._call_impl
@@ -311,93 +377,101 @@ class OutputReplay:
 
     def _call_or_replay(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         site = call_site(), id(module), module.training
-        tensors = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-        inherited = [tensor for tensor in tensors if isinstance(tensor, _Output)]
-        if site in self._training_sites and any(tensor.pass_number < self._pass_number for tensor in inherited):
-            self._on_carried_state()
-        shapes = [_as_plain(tensor).shape for tensor in tensors]
-        previous = self._calls.get(site)
-        is_training = previous is not None and site in self._training_sites
         self.has_outputs = True
-        if previous is not None and is_training:
-            is_skipped = self._should_skip()
+        if site not in self._calls:
+            callers = [caller for caller in _enclosing_modules() if caller not in self._loop_owners]
+            if callers:
+                if callers[-1] not in self._original_calls:
+                    self._install_interceptor(callers[-1])
+                self._has_new_interceptor = True
+                return call(*args, **kwargs)
+        leaves = pytree.tree_leaves((args, kwargs))
+        shapes = _shapes(leaves)
+        replayed = [leaf for leaf in leaves if isinstance(leaf, _Output) and leaf.is_replayed]
+        for tensor in replayed:
+            if tensor.pass_number < self._pass_number and tensor.pass_number <= self._last_training_pass:
+                self.compute_replayed(tensor.pass_number, KEEPS_VALUES)  # Such as the hidden state of an RNN.
+        known = self._calls.setdefault(site, _ModelCall())
+        is_training = site in self._training_sites
+        if is_training and known.output is not None:
+            is_skipped = self._should_skip((args, kwargs))
             if not self.was_called:
                 self._begin_pass(is_skipped=is_skipped)
-            # After the run, loaders repeat one batch. A recording with its shapes then serves all remaining passes.
-            is_outdated = self._has_outdated_shapes and shapes != previous.input_shapes
-            self._has_outdated_shapes = False
-            if is_skipped and self._fits(previous, shapes) and not is_outdated:
-                self._has_other_shapes |= shapes != previous.input_shapes
-                previous.reweight_loss(_token_fraction(kwargs))
-                return self._replay(previous.output, partial(self._compute_for_logging, module, call), args, kwargs)
             if is_skipped:
-                self._compute_replayed()
-                output = _Recording(self._compute_for_logging(module, call, *args, **kwargs))
-                self._calls[site] = _ModelCall(output, shapes, _token_fraction(kwargs))
-                return self._mark(output.rebuild(like=previous.output), is_replayed=False)
+                return self._skip_call(known, partial(self._compute_in_skipped_pass, known, module, call), args, kwargs)
 
-        if any(tensor.is_replayed for tensor in inherited):
-            self._compute_replayed()
-        if previous is not None and not is_training:
+        if replayed:
+            self.compute_replayed(self._pass_number, READS_VALUES)
+        if known.output is not None and not is_training:
             self._repetitions.clear()  # An evaluation with gradients must not make the recordings grow.
-        del previous
-        self._calls.pop(site, None)  # Free the old output before the model allocates a new one.
-        value = self._compute(call, args, kwargs)
-        self._calls[site] = _ModelCall(_Recording(value), shapes, _token_fraction(kwargs))
+        known.output = None  # Free the old output before the model allocates a new one.
+        value = self._compute(known, module, call, args, kwargs)
+        known.record(_Recording(value), shapes)
         if not is_training:
             for leaf in pytree.tree_leaves(value):
-                if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
+                if isinstance(leaf, Tensor) and leaf.requires_grad and not isinstance(leaf, nn.Parameter):
                     leaf.register_hook(lambda _: self._reached_sites.add(site))  # type: ignore[no-untyped-call]
         return self._mark(value, is_replayed=False)
+
+    def _skip_call(self, known: _ModelCall, compute: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Return the recorded output of a call in a skipped pass, or the true one if the recording will not do."""
+        previous = known.output
+        assert previous is not None
+        shapes = _shapes(pytree.tree_leaves((args, kwargs)))
+        # After the run, loaders repeat one batch. A recording with its shapes then serves all remaining passes.
+        is_outdated = self._has_outdated_shapes and shapes != known.input_shapes
+        self._has_outdated_shapes = False
+        if known.changed_attribute is not None and self._is_training():
+            reason = f"the model's forward pass changes `{known.changed_attribute}`"
+        elif is_outdated or not (previous.has_loss or known.has_shapes(shapes, slice(1))):
+            reason = "the first dimension of the model's output differs between batches"
+        else:
+            self._has_other_shapes |= not known.has_shapes(shapes)
+            return self._mark_replayed(previous.rebuild(), compute, args, kwargs)
+        self.reasons_to_compute[reason] += self._pass_number not in self._replayed
+        self.compute_replayed(self._pass_number, reason)
+        output = _Recording(compute(*args, **kwargs))
+        known.record(output, shapes)
+        return self._mark(output.rebuild(like=previous), is_replayed=False)
 
     def _begin_pass(self, *, is_skipped: bool) -> None:
         self.was_called = True
         self.was_skipped = is_skipped
-        self._replayed.clear()
+        self._latest_pass = self._pass_number
+        if self._is_training():
+            self._last_training_pass = self._pass_number
+        # The loop's variables still hold the previous pass's tensors. Any older ones are kept on purpose.
+        self.compute_kept(before_pass=self._pass_number - 1)
         self._has_other_shapes = False
         if not is_skipped:
             self._operations.clear()  # An occasional metric must not repeat its value from an old pass.
 
-    def _compute(self, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    def _compute(self, known: _ModelCall, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Call the module, and occasionally check whether that changes an attribute."""
         self.num_computed_calls += 1
         if any(isinstance(leaf, _Output) for leaf in pytree.tree_leaves((args, kwargs))):
             args, kwargs = pytree.tree_map_only(_Output, _as_plain, (args, kwargs))
-        with self.suspend(), self._own_random_numbers(call_site()):
-            return call(*args, **kwargs)
+        is_due = known.num_computed < FIRST_STATE_CHECKS or known.num_computed % STATE_CHECK_INTERVAL == 0
+        known.num_computed += 1
+        with self.suspend():
+            before = ModuleState(module, with_buffers=True) if is_due or known.changed_attribute else None
+            with _unless_checkpointed(call_site(), self._random_numbers):
+                value = call(*args, **kwargs)
+            if before is not None:
+                known.changed_attribute = next(iter(ModuleState(module, with_buffers=True).changed_since(before)), None)
+        return value
 
-    def _compute_for_logging(self, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call the module without gradients, and leave the statistics of its normalization layers unchanged."""
-        self.num_calls_for_logging += 1
+    def _compute_in_skipped_pass(
+        self, known: _ModelCall, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Call the module, and leave the statistics of its normalization layers unchanged."""
         layers = (layer for layer in module.modules() if getattr(layer, "track_running_stats", False))
         statistics = [(buffer, buffer.clone()) for layer in layers for buffer in layer.buffers()]
-        with torch.no_grad():
-            output = self._compute(call, args, kwargs)
+        with torch.enable_grad():  # A model may differentiate inside its forward pass.
+            output = self._compute(known, module, call, args, kwargs)
         for buffer, saved in statistics:
             buffer.data.copy_(saved)
         return output
-
-    @contextmanager
-    def _own_random_numbers(self, site: CallSite) -> Iterator[None]:
-        """Use a separate state of the CPU's generator for code that only some machines run.
-
-        Otherwise dropout would advance the script's generator by a different amount on each machine, and the machines
-        would shuffle the next epoch differently.
-        """
-        if any(filename == checkpoint.__file__ for filename, _ in site):
-            yield  # The backward pass repeats this code with the script's state, and must get equal numbers.
-            return
-        script_state = torch.get_rng_state()
-        torch.set_rng_state(self._random_state)
-        try:
-            yield
-        finally:
-            self._random_state = torch.get_rng_state()
-            torch.set_rng_state(script_state)
-
-    @staticmethod
-    def _fits(call: _ModelCall, shapes: list[torch.Size]) -> bool:
-        """Return whether the script can combine the output of `call` with a batch that has these input shapes."""
-        return call.output.has_loss or [shape[:1] for shape in shapes] == [shape[:1] for shape in call.input_shapes]
 
     # --- Operations on their outputs ------------------------------------------------------------------------
 
@@ -419,37 +493,67 @@ class OutputReplay:
                 return tensor
             marked = tensor.as_subclass(_Output)
             marked.replay = self
-            marked.is_replayed = is_replayed
+            marked.placeholder = _Placeholder(marked) if is_replayed else None
             marked.pass_number = self._pass_number if pass_number is None else pass_number
             return marked
 
         return pytree.tree_map_only(Tensor, mark, value)
 
-    def _replay(
-        self, recording: _Recording, function: Any, args: Any, kwargs: Any, pass_number: int | None = None
-    ) -> Any:
-        """Return the recorded result of `function`, and keep its arguments for `_compute_replayed`."""
-        result = self._mark(recording.rebuild(), is_replayed=True, pass_number=pass_number)
+    def _mark_replayed(self, value: Any, function: Any, args: Any, kwargs: Any, pass_number: int | None = None) -> Any:
+        """Mark `value` as a false result of `function`, and keep what `compute_replayed` needs for the true one."""
+        result = self._mark(value, is_replayed=True, pass_number=pass_number)
         device = self._device_type
         uses_autocast = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
         dtype = torch.get_autocast_dtype(device) if uses_autocast else None
-        self._replayed.append(_ReplayedCall(function, args, kwargs, pytree.tree_leaves(result), dtype))
+        number = self._pass_number if pass_number is None else pass_number
+
+        def to_argument(tensor: _Output) -> Any:
+            is_pending = tensor.is_replayed and tensor.pass_number == number
+            return tensor.placeholder if is_pending else _as_plain(tensor)
+
+        arguments = pytree.tree_map_only(_Output, to_argument, (args, kwargs))
+        placeholders = [leaf.placeholder if isinstance(leaf, _Output) else None for leaf in pytree.tree_leaves(result)]
+        versions = _versions(arguments) if isinstance(function, partial) else None
+        self._replayed.setdefault(number, []).append(_ReplayedCall(function, arguments, placeholders, dtype, versions))
         return result
 
-    def _compute_replayed(self) -> None:
-        """Give the replayed tensors of the latest pass their true values, in place."""
-        calls, self._replayed = self._replayed, []
-        self._has_outdated_shapes = self._has_other_shapes and not self._is_training()
-        self._has_other_shapes = False
+    def compute_kept(self, before_pass: float = math.inf) -> None:
+        """Forget the replayed passes before this one, after computing those whose tensors the script still holds."""
+        for number in [number for number in self._replayed if number < before_pass]:
+            results = (placeholder for call in self._replayed[number] for placeholder in call.result if placeholder)
+            if number <= self._last_training_pass and any(not p.is_scalar and p.tensor() is not None for p in results):
+                self.compute_replayed(number, KEEPS_VALUES)
+            self._replayed.pop(number, None)
+
+    def compute_replayed(self, pass_number: int, reason: str) -> None:
+        """Give the replayed tensors of a pass their true values, in place."""
+        calls = self._replayed.pop(pass_number, [])
+        self.reasons_to_compute[reason] += bool(calls)
         for call in calls:
-            dtype = call.autocast_dtype
-            autocast = nullcontext() if dtype is None else torch.autocast(self._device_type, dtype, cache_enabled=False)
-            with self.suspend(), torch.no_grad(), autocast:
-                values = pytree.tree_leaves(call.function(*call.args, **call.kwargs))
-                for tensor, value in zip(call.result, values, strict=False):
-                    if isinstance(tensor, _Output):
-                        tensor.data = _as_plain(value).to(tensor.dtype)
-                        tensor.is_replayed = False
+            self._compute_call(call)
+        if pass_number == self._latest_pass:
+            self._has_outdated_shapes = self._has_other_shapes and not self._is_training()
+            self._has_other_shapes = False
+
+    def _compute_call(self, call: _ReplayedCall) -> None:
+        dtype = call.autocast_dtype
+        autocast = nullcontext() if dtype is None else torch.autocast(self._device_type, dtype, cache_enabled=False)
+        # A running average of the loss may derive from a pass that has been forgotten.
+        if any(isinstance(x, _Placeholder) and x.true_value is None for x in pytree.tree_leaves(call.arguments)):
+            return
+        args, kwargs = pytree.tree_map_only(_Placeholder, lambda placeholder: placeholder.true_value, call.arguments)
+        is_module = call.input_versions is not None
+        if is_module and call.input_versions != _versions(call.arguments) and self._is_training():
+            raise cannot_split_error("it needs the output of a skipped pass after overwriting that pass's input")
+        with self.suspend(), torch.no_grad(), autocast, nullcontext() if is_module else self._random_numbers.of_pytorch:
+            values = pytree.tree_leaves(call.function(*args, **kwargs))
+            for placeholder, value in zip(call.result, values, strict=False):
+                if placeholder is None:
+                    continue
+                placeholder.true_value = _as_plain(value).detach()
+                if (tensor := placeholder.tensor()) is not None:
+                    tensor.data = placeholder.true_value.to(tensor.dtype)
+                    tensor.placeholder = None
 
     def run_operation(self, function: Any, args: Any, kwargs: Any, sources: list[_Output]) -> Any:
         """Compute and record a PyTorch function whose arguments include `sources`, or replay its recorded result."""
@@ -462,32 +566,43 @@ class OutputReplay:
             return _as_plain(function(*args, **kwargs))
         pass_number = min(source.pass_number for source in sources)
         is_one_pass = all(source.pass_number == pass_number for source in sources)
+        written = _written_value(name, args, kwargs)
+        writes_state = written is not None and not any(written is source for source in sources)
+        is_lasting = writes_state or not is_one_pass or pass_number < self._latest_pass
+        for source in sources:
+            if is_lasting and source.is_replayed and source.dim() and source.pass_number <= self._last_training_pass:
+                self.compute_replayed(source.pass_number, KEEPS_VALUES)
+
         site = call_site()
-        recordings = self._operations.setdefault((site, function), [])
+        operations = self._operations.setdefault((site, function), [])
         repetition = self._repetitions[site, function]
         self._repetitions[site, function] += 1
+        shapes = _shapes(pytree.tree_leaves((args, kwargs)))
         if is_one_pass and any(source.is_replayed for source in sources):
-            is_known = repetition < len(recordings)
-            if is_known and (recording := recordings[repetition]) is not None:
-                return self._replay(recording, function, args, kwargs, pass_number)
-            exports_values = name in VALUE_EXPORTS and (self._has_other_shapes or self._is_training())
+            if name == "__setitem__" and not writes_state:  # It would change the recording.
+                return self._mark_replayed(None, function, args, kwargs, pass_number)
+            known = operations[repetition] if repetition < len(operations) else None
+            recording = None if known is None else known.result
+            # If the model's output has its true shape, an operand of another shape needs no true values either.
+            fits = known is not None and (known.operand_shapes == shapes or self._has_other_shapes)
+            if recording is not None and (fits or not any(recording.shapes)):
+                return self._mark_replayed(recording.rebuild(), function, args, kwargs, pass_number)
+            exports_values = name in VALUE_EXPORTS and (
+                self._has_other_shapes or pass_number <= self._last_training_pass
+            )
             exports_shape = self._has_other_shapes and _reads_sequence_length(name, args, function)
-            if (not is_known or exports_values or exports_shape) and any(source.dim() for source in sources):
-                self._compute_replayed()
+            if (known is None or exports_values or exports_shape) and any(source.dim() for source in sources):
+                self.compute_replayed(pass_number, READS_VALUES)
 
         is_replayed = any(source.is_replayed for source in sources)
-        if is_replayed and not is_one_pass and not self._has_warned and self._is_training():
-            self._has_warned = True
-            log.warning(
-                "the script combines outputs of several training batches. Those of other workers' batches are "
-                "placeholders, so a training metric that is computed from them is wrong. Evaluations are not affected"
-            )
-        with self._own_random_numbers(site):
+        with _unless_checkpointed(site, self._random_numbers.of_pytorch):
             result = function(*args, **kwargs)
         values = result if isinstance(result, (tuple, list)) and not isinstance(result, torch.Size) else [result]
-        is_tensor_result = bool(values) and all(isinstance(value, Tensor) for value in values)
-        updates_own_tensor = any(result is arg and not isinstance(arg, _Output) for arg in args[:1])
-        can_replay = is_tensor_result and not updates_own_tensor
+        can_replay = bool(values) and all(isinstance(value, Tensor) for value in values) and not writes_state
         if not is_replayed and is_one_pass:
-            recordings[repetition:] = [_Recording(result) if can_replay else None]
-        return self._mark(result, is_replayed=is_replayed, pass_number=pass_number) if can_replay else result
+            operations[repetition:] = [_Operation(_Recording(result) if can_replay else None, shapes)]
+        if not can_replay:
+            return result
+        if is_replayed:
+            return self._mark_replayed(result, function, args, kwargs, pass_number)
+        return self._mark(result, is_replayed=False, pass_number=pass_number)

@@ -55,6 +55,7 @@ def attach_process() -> Callable[[], None]:
 
     def on_uncaught(cls: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
         if not isinstance(error, LoscarError):
+            attached.explain(error)
             previous_excepthook(cls, error, traceback)
             return
         with suppress(OSError):  # Neither this hook nor an exit handler can set the exit code, so the parent does.

@@ -1,83 +1,79 @@
-"""A worker's part in a run that splits a script's work: which micro-batches it computes, and when it is done.
+"""A worker's part in a run that splits a script's work: which micro-batches it computes, and what it reports.
 
-`LoopGate` observes the script and calls `WorkSplitter` in the training thread. The I/O thread sends the splitter's
+A `Loop` observes the script and calls `WorkSplitter` in the training thread. The I/O thread sends the splitter's
 reports with the heartbeats and stores the server's assignments.
 """
 
 from __future__ import annotations
 
 import logging
-import math
-import sys
 import time
-import traceback
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import replace
+from typing import NamedTuple
 
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim import SGD, Optimizer
 
-from loscar._attach.model_discovery import has_stepped, live_instances
-from loscar._sync.connection import Connection
-from loscar._sync.model_sync import ModelSync
+from loscar._attach.batch_fingerprint import BatchHasher
 from loscar.session import Session
-from loscar_core.data.micro_batch_schedule import MAX_LOOKAHEAD_S, MAX_QUEUED_MICRO_BATCHES, MicroBatchReport
+from loscar_core.data.micro_batches import (
+    MAX_HELD_MICRO_BATCHES,
+    MAX_LOOKAHEAD_S,
+    MAX_MICRO_BATCHES_PER_STEP,
+    MAX_REPORTED_STEPS,
+    TICKS_PER_STEP,
+    MicroBatchReport,
+    ScriptSetting,
+    StepFingerprint,
+    count_ticks,
+)
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.units import ceil_div
 
 log = logging.getLogger("loscar.worker")
 
-POSITION_KEY = "loscar_position"
-"""Key in an optimizer's first parameter group, which puts the run's ID and the step into the script's checkpoints."""
+ASK_REMEDY = "add `if not loscar.should_compute(): continue` after loading each batch"
 
 MIN_LOOKAHEAD_S = 0.2
 MAX_REGULAR_LOOKAHEAD_S = 30.0
-"""Bounds of how far ahead a worker knows its micro-batches. A long time hides outages, but a failure loses more."""
+"""Bounds of how far ahead a worker knows its micro-batches. A long time hides outages, but a failure affects more."""
 
 LOOKAHEAD_RUN_FRACTION = 0.05
 """The lookahead grows with the time since joining, so that a failure or a change of speed affects little of a run."""
 
-MAX_ZERO_GRADIENT_STEPS = 32
-"""Number of consecutive steps without a computed micro-batch in which the optimizer still steps, with a zero gradient.
-
-Momentum and weight decay then follow the script's schedule, which gives a lower loss than omitting these steps. A
-worker that skips forward to the run's position omits them.
-"""
+MAX_STEPS_PER_UPDATE = 4.0
+"""An update makes up for at most this many of the script's steps, because a much higher learning rate diverges."""
 
 POLL_INTERVAL_S = 0.1
 OUTAGE_WARNING_S = 5.0
 
-EFFICIENCY_CHECK_STEP = 20
-"""Number of steps after joining at which the worker checks whether the script suits this mode."""
+EFFICIENCY_CHECK_PASSES = 20
+"""Number of computed micro-batches after which the worker checks whether the script suits this mode."""
 
 
-def cannot_split_error(reason: str, remedy: str = "") -> LoscarError:
+def cannot_split_error(reason: str, remedy: str = ASK_REMEDY) -> LoscarError:
     """Return the error for a script whose work cannot be split correctly."""
-    alternative = "start the server without --steps and --split-work (docs/guides/split-work.md)"
     return ConfigError(f"cannot split the work of this script: {reason}").with_hint(
-        f"{remedy}, or {alternative}" if remedy else alternative
+        f"{remedy}, or start the server without --steps and --split-work (docs/guides/split-work.md)"
     )
 
 
-@dataclass(frozen=True, slots=True)
-class _TrainerState:
-    total_steps: int | None
+class MicroBatch(NamedTuple):
+    """A micro-batch that a loop is about to compute or skip.
+
+    Attributes:
+        step: Number of optimizer steps of the script before the one that this micro-batch belongs to.
+        index: Number of earlier micro-batches in its step.
+        per_step: Number of micro-batches that the step is expected to have.
+        data: Its tensors in any container, or None if they are unknown.
+        num_samples: Its size, or 0 if that is unknown.
+    """
+
     step: int
-    accumulation: int
-
-
-def _find_trainer_state() -> _TrainerState | None:
-    """Return the step counts of the Hugging Face or Lightning trainer that is calling, if there is one."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        trainer = frame.f_locals.get("self")
-        libraries = {cls.__module__.partition(".")[0] for cls in type(trainer).__mro__ if cls.__name__ == "Trainer"}
-        if trainer is not None and "transformers" in libraries:
-            state = trainer.state
-            return _TrainerState(state.max_steps, state.global_step, trainer.args.gradient_accumulation_steps)
-        if trainer is not None and libraries & {"lightning", "pytorch_lightning"}:
-            total = trainer.estimated_stepping_batches
-            known_total = int(total) if 0 < total < math.inf else None
-            return _TrainerState(known_total, trainer.global_step, trainer.accumulate_grad_batches)
-    return None
+    index: int  # type: ignore[assignment]
+    per_step: int
+    data: object = None
+    num_samples: int = 0
 
 
 class _PassTimer:
@@ -95,78 +91,74 @@ class _PassTimer:
 
 
 class WorkSplitter:
-    """Follows a script's steps, and asks the server which of its micro-batches this worker computes.
+    """Asks the server which of a script's micro-batches this worker computes, and reports what it has trained.
 
     Args:
         session: The open session of a run with `split_work`.
-        optimizer: The optimizer that is about to take the script's first step in this process.
-        connection: The connection to the server that assigns the micro-batches.
-        sync: The synchronization with that server.
+        first_step: The script's step at which this process has started.
+        settings: What the server compares with the other workers.
 
-    Raises:
-        ConfigError: If the number of steps or the step of a resumed script is unknown, or the script is not supported.
+    Attributes:
+        expected_steps: The server's `--steps`, or None.
+        total_steps: Number of steps that the script is expected to take, or 0 if it is unknown.
+        takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
+        slow_skip_remedy: What the user can do if skipping is slow; empty if nothing helps.
+        has_ended_run: Whether `finish` was called while the run was still training.
     """
 
-    def __init__(self, session: Session, optimizer: Optimizer, connection: Connection, sync: ModelSync) -> None:
-        if any(scheduler.optimizer is optimizer for scheduler in live_instances(ReduceLROnPlateau)):
-            raise cannot_split_error(
-                "ReduceLROnPlateau would choose different learning rates on different machines", "use a fixed schedule"
-            )
+    def __init__(self, session: Session, first_step: int, settings: tuple[ScriptSetting, ...]) -> None:
+        servers = session.internals.servers
+        assert servers is not None
+        config = servers.primary.communicator.status.config
+        assert config is not None
+        self.expected_steps = config.steps
+        self.total_steps = config.steps or 0
+        self.takes_whole_steps = False
+        self.slow_skip_remedy = ""
+        self.has_ended_run = False
         self._session = session
-        self._connection = connection
-        self._communicator = sync.communicator
-        self._mailbox = sync.mailbox
-        self._stats = sync.stats
-        self._run_id = session.status.run_id
-        self._table = connection.data_cursors
+        self._connection = servers.primary_connection
+        self._sync = servers.primary
+        self._stats = servers.primary.stats
+        self._generation = config.generation
+        self._settings = settings
+        self._table = self._connection.data_cursors
         self._cursor = self._table.micro_batches
-        trainer = _find_trainer_state()
-        self._total_steps = self._find_total_steps(trainer)
-        self._step = self._find_saved_step(optimizer) if trainer is None else trainer.step
-        self._first_step = self._step
-        self._counts_own_steps = trainer is None
-        self._per_step = 0 if trainer is None else trainer.accumulation
-        self._passes_in_last_step = 1
-        self._has_started = False
+        self._cursor.position = first_step * TICKS_PER_STEP
+        self._per_step = 1
+        self._hasher = BatchHasher()
+        self._current_step: StepFingerprint | None = None
+        self._ended_steps: deque[StepFingerprint] = deque(maxlen=MAX_REPORTED_STEPS)
         self._compute_timer = _PassTimer(MIN_LOOKAHEAD_S / 2)  # Asks for three micro-batches at first.
         self._skip_timer = _PassTimer()
         self._running_timer: _PassTimer | None = None
         self._pass_started_s = 0.0
         self._joined_s = time.perf_counter()
         self._min_lookahead_s = MIN_LOOKAHEAD_S
+        self._num_passes = 0
         self._num_computed = 0
-        self._steps_without_work = 0
         self._table.follows_micro_batches = True
 
-    def _find_total_steps(self, trainer: _TrainerState | None) -> int:
-        config = self._communicator.status.config
-        assert config is not None
-        known = None if trainer is None else trainer.total_steps
-        if None not in (known, config.steps) and known != config.steps:
-            raise ConfigError(f"the trainer takes {known} steps, but the server has --steps {config.steps}").with_hint(
-                f"start the server with --steps {known}, or with --split-work instead"
-            )
-        total = known or config.steps
-        if total is None:
-            raise ConfigError("--split-work needs the script's number of optimizer steps").with_hint(
-                "start the server with --steps N; only Trainer and Lightning report that number by themselves"
-            )
-        return total
-
-    def _find_saved_step(self, optimizer: Optimizer) -> int:
-        run_id, _, step = optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
-        if run_id == self._run_id:
-            return int(step)
-        if has_stepped(optimizer):
-            raise cannot_split_error(
-                "it resumes from a checkpoint that this run did not write, so its step is unknown",
-                "start the script from its first step; it will skip forward to the run's position",
-            )
-        return 0
+    @property
+    def loss_of_others(self) -> float | None:
+        """The recent training loss of the other workers, if they report one."""
+        return self._cursor.assignment.loss
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
-    def begin_pass(self) -> float:
+    def record_first_step(self, step: int, per_step: int, num_passes: int) -> bool:
+        """Account for the step that the script has computed before joining, and return whether it should be applied."""
+        applies = self._session.status.joined_at_start  # Otherwise the run is past this batch and this learning rate.
+        self._per_step = min(per_step, MAX_MICRO_BATCHES_PER_STEP)
+        self._num_passes += num_passes
+        with self._table.condition:
+            if applies:
+                self._cursor.pass_empty_ticks(step * TICKS_PER_STEP)  # A gradient scaler has omitted these steps.
+            for index in range(num_passes):
+                self._cursor.begin(step, index, self._per_step, is_own=applies)
+        return applies
+
+    def begin_pass(self, batch: MicroBatch) -> float:
         """Begin the script's next micro-batch, and return the factor for its gradient, or 0 if it is skipped.
 
         The script divides its loss by the number of micro-batches per step. The factor makes up for the skipped ones,
@@ -175,44 +167,66 @@ class WorkSplitter:
         Raises:
             LoscarError: If the session fails while it waits for the server.
         """
-        if self._running_timer is not None:
-            self._running_timer.add(self._busy_s() - self._pass_started_s)
-        is_own = self._step < self._total_steps and self._wait_for_assignment()
+        self._stop_timer()
+        self._record_fingerprint(batch)
+        with self._table.condition:
+            self._per_step = min(batch.per_step, MAX_MICRO_BATCHES_PER_STEP)
+            self._table.make_micro_batch_report = self._make_report
+            self._cursor.pass_empty_ticks(batch.step * TICKS_PER_STEP)
+            is_own = self._wait_for_assignment(batch)
+            self._cursor.begin(batch.step, batch.index, self._per_step, is_own=is_own)
+            stride = self._cursor.stride if is_own else 0.0
+        self._num_passes += 1
+        self._num_computed += is_own
+        if is_own and self._num_computed == EFFICIENCY_CHECK_PASSES:
+            self._warn_if_inefficient()
         self._running_timer = self._compute_timer if is_own else self._skip_timer
         self._pass_started_s = self._busy_s()
-        if not is_own:
-            return 0.0
-        self._num_computed += 1
-        with self._table.condition:
-            return min(self._cursor.stride, float(max(self._per_step, self._passes_in_last_step)))
+        return min(stride, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
 
     def ignore_pass_duration(self) -> None:
-        """Leave the current pass out of the speed estimates, because its forward pass ran before `begin_pass`."""
+        """Leave the current pass out of the speed estimates, because it does not do what its kind usually does."""
         self._running_timer = None
+
+    def _stop_timer(self) -> None:
+        if self._running_timer is not None:
+            self._running_timer.add(self._busy_s() - self._pass_started_s)
+            self._running_timer = None
 
     def _busy_s(self) -> float:
         return time.perf_counter() - self._stats.idle_s
 
-    def _wait_for_assignment(self) -> bool:
-        """Return whether the next micro-batch is this worker's. This waits only if the server has not said so yet."""
-        table = self._table
+    def _record_fingerprint(self, batch: MicroBatch) -> None:
+        step = self._current_step
+        if step is None or step.step != batch.step:
+            if step is not None:
+                with self._table.condition:
+                    self._ended_steps.append(step)
+            step = StepFingerprint(batch.step, self._hasher.digest(batch.data), 0, 0)
+        self._current_step = replace(
+            step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
+        )
+
+    def _wait_for_assignment(self, batch: MicroBatch) -> bool:
+        """Return whether a micro-batch is this worker's. This waits only if the server has not said so yet."""
         started_s = time.perf_counter()
         has_waited = has_warned = False
-        with table.condition:
-            while (is_own := self._cursor.begin_next()) is None:
-                self._mailbox.raise_if_failed()
-                if self._communicator.status.run_finished or self._session.closed or self._stats.draining:
-                    return False
-                is_outage = not self._connection.connected and time.perf_counter() > started_s + OUTAGE_WARNING_S
-                if is_outage and not has_warned:
-                    has_warned = True
-                    log.warning("training pauses until the server is reachable and assigns further micro-batches")
-                self._request_more()
-                has_waited = True
-                table.condition.wait(POLL_INTERVAL_S)
-            queued = len(self._cursor.queue)
-            if 2 * queued * self._compute_timer.mean_s < self._lookahead_s and 2 * queued < MAX_QUEUED_MICRO_BATCHES:
-                self._request_more()
+        # All micro-batches of such a step follow its first one.
+        index = self._per_step if self.takes_whole_steps and batch.index else batch.index
+        while (is_own := self._cursor.is_own(batch.step, index, self._per_step)) is None:
+            self._sync.mailbox.raise_if_failed()
+            if self._sync.communicator.status.run_finished or self._session.closed or self._stats.draining:
+                return False
+            is_outage = not self._connection.connected and time.perf_counter() > started_s + OUTAGE_WARNING_S
+            if is_outage and not has_warned:
+                has_warned = True
+                log.warning("training pauses until the server is reachable and assigns further micro-batches")
+            self._request_more()
+            has_waited = True
+            self._table.condition.wait(POLL_INTERVAL_S)
+        queued = count_ticks(self._cursor.upcoming) * self._per_step / TICKS_PER_STEP
+        if 2 * queued * self._compute_timer.mean_s < self._lookahead_s and 2 * queued < MAX_HELD_MICRO_BATCHES:
+            self._request_more()
         if has_waited:
             waited_s = time.perf_counter() - started_s
             self._stats.record_wait(waited_s)
@@ -234,103 +248,80 @@ class WorkSplitter:
         return max(min(max(regular_s, network_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
 
     def _make_report(self) -> MicroBatchReport:
-        cursor = self._cursor
-        return MicroBatchReport(
-            total_steps=self._total_steps,
-            per_step=self._per_step,
-            position=cursor.position,
-            frontier=cursor.frontier,
-            num_queued=len(cursor.queue),
+        steps = tuple(self._ended_steps)
+        self._ended_steps.clear()
+        return replace(
+            self._cursor.make_report(self._per_step),
+            total_steps=self.total_steps,
+            takes_whole_steps=self.takes_whole_steps,
+            generation=self._generation,
             compute_s=self._compute_timer.mean_s,
             skip_s=self._skip_timer.mean_s,
-            lookahead_s=self._lookahead_s,
+            lookahead_s=0.0 if self._stats.draining else self._lookahead_s,
+            steps=steps,
+            settings=self._settings if self._table.needs_settings else (),
         )
 
     # --- Steps ----------------------------------------------------------------------------------------------
 
-    def on_step(self, num_passes: int, num_computed: int, *, earlier_steps: int) -> bool:
-        """Record that the passes of a step have ended, and return whether the optimizers should apply their gradients.
-
-        Args:
-            num_passes: Number of micro-batches in the step.
-            num_computed: How many of them this worker has computed.
-            earlier_steps: Number of steps that the script has taken in this process before this one.
-        """
-        self._passes_in_last_step = num_passes
-        self._steps_without_work = 0 if num_computed else self._steps_without_work + 1
-        applies = self._steps_without_work <= MAX_ZERO_GRADIENT_STEPS
-        if not self._has_started:
-            self._has_started = True
-            self._per_step = self._per_step or num_passes
-            self._step += earlier_steps if self._counts_own_steps else 0
-            applies = (
-                self._session.status.joined_at_start
-            )  # Otherwise the run is past this batch and this learning rate.
-            self._steps_without_work = 0 if applies else MAX_ZERO_GRADIENT_STEPS
+    def on_update(self, *, applies: bool) -> None:
+        """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
+        if applies and self._running_timer is self._skip_timer:
+            self._stop_timer()  # The update is no cost of skipping.
         with self._table.condition:
-            self._cursor.advance_to((self._step + 1) * self._per_step)
+            self._cursor.on_update(applies=applies)
             self._table.make_micro_batch_report = self._make_report
-        if self._step == self._first_step + EFFICIENCY_CHECK_STEP:
-            self._warn_if_inefficient()
-        return applies
+        plan = self._sync.communicator.status.plan
+        if plan is not None and plan.kind.ends_training:
+            self._connection.request_heartbeat()  # The server is about to log the final counts.
 
-    def count_step(self, optimizer: Optimizer) -> None:
-        """Count a step of the script, also after the end of the run."""
-        self._step += 1
-        optimizer.param_groups[0][POSITION_KEY] = f"{self._run_id}:{self._step}"
+    @property
+    def _steps_per_update(self) -> float:
+        """Number of the script's steps that pass for each one in which the fastest worker has a micro-batch."""
+        assignment = self._cursor.assignment
+        return max(1.0, 1 / (assignment.largest_share * assignment.cells_per_step))
 
-    def finish_if_done(self) -> None:
-        """Wait for the run's final model if this worker has no micro-batch left."""
-        with self._table.condition:
-            cursor = self._cursor
-            end = cursor.position + (self._total_steps - self._step) * max(self._per_step, self._passes_in_last_step)
-            # A worker that is still skipping forward must not make the others wait for it.
-            is_done = cursor.frontier >= end and not (cursor.queue and cursor.queue[0] < end)
-        if (is_done or self._step >= self._total_steps) and not self._stats.draining:
-            log.info("%s computed %d of the script's %d micro-batches", self._session.name, self._num_computed, end)
-            self._session.finish()
+    def learning_rate_factor(self, optimizer: Optimizer) -> float:
+        """Return the factor by which an update makes up for the steps that this worker omits.
 
-    def check_step_count(self) -> None:
-        """Warn if the script, which has ended, took another number of steps than the run expected.
-
-        One more step is expected of a loop that counts from 0 to its limit inclusive. Such a loop, as in nanoGPT, saves
-        before that step, so its file has the final model only if the run ends without it.
+        The server averages the updates, and expects that of the fastest worker to have the full length. The factor
+        follows the linear scaling rule for SGD (Goyal et al., arXiv 1706.02677), and the square root rule for adaptive
+        optimizers (Malladi et al., arXiv 2205.10287).
         """
-        if self._step > self._total_steps and not self._counts_own_steps:
-            log.warning(
-                "the script took %d steps after its first training, and they were skipped. A run covers one training, "
-                "so start a new run for each further one",
-                self._step - self._total_steps,
-            )
-        elif self._step - self._total_steps not in (0, 1) and self._counts_own_steps:
-            consequence = (
-                "its last steps were skipped"
-                if self._step > self._total_steps
-                else "it saved its files before the run's final round"
-            )
-            log.warning(
-                "the script took %d steps, not %d, so %s; start the server with --steps %d",
-                self._step,
-                self._total_steps,
-                consequence,
-                self._step,
-            )
+        steps = min(round(4 * self._steps_per_update) / 4, MAX_STEPS_PER_UPDATE)  # Each new rate may be compiled.
+        return steps if isinstance(optimizer, SGD) else float(steps**0.5)
+
+    def finish(self) -> None:
+        """Tell the server that the script's loop has ended, and wait for the run's final model."""
+        if self._session.finished or self._session.closed or self._stats.draining:
+            return
+        self.has_ended_run = True
+        with self._table.condition:
+            self._cursor.pass_empty_ticks(ceil_div(self._cursor.position, TICKS_PER_STEP) * TICKS_PER_STEP)
+        log.info(
+            "%s computed %d of the script's %d micro-batches after joining; computing one took %.3g s and skipping one "
+            "%.3g s",
+            self._session.name,
+            self._num_computed,
+            self._num_passes,
+            self._compute_timer.mean_s,
+            self._skip_timer.mean_s,
+        )
+        self._session.finish()
 
     def _warn_if_inefficient(self) -> None:
         compute_s, skip_s = self._compute_timer.mean_s, self._skip_timer.mean_s
         if 2 * skip_s > compute_s:
             log.warning(
                 "skipping a micro-batch takes %.3g s and computing one %.3g s, so more machines will gain little. "
-                "Every machine loads all batches and runs all code outside the trained model",
+                "Every machine loads all batches%s",
                 skip_s,
                 compute_s,
+                self.slow_skip_remedy and f" and runs all code outside the trained model; {self.slow_skip_remedy}",
             )
-        with self._table.condition:
-            stride = self._cursor.stride
-        if stride > 2 * self._per_step:
+        if self._steps_per_update > MAX_STEPS_PER_UPDATE + 1:
             log.warning(
-                "this worker computes one in %.1f micro-batches, but a step has only %d, so it misses most steps. "
-                "A smaller micro-batch with more gradient accumulation gives a better model",
-                stride,
-                self._per_step,
+                "even the fastest worker takes only one in %.1f steps, so the model learns less than on one machine. "
+                "Use a smaller micro-batch with more gradient accumulation",
+                self._steps_per_update,
             )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from loscar_core.data.micro_batch_schedule import MicroBatchAssignment, MicroBatchCursor, MicroBatchReport
+from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchCursor, MicroBatchReport
 from loscar_core.data.sample_cursor import DataCursor
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import ConfigError
@@ -23,8 +23,9 @@ class DataCursorTable:
         by_name: The cursor that holds this state for each dataset, keyed by the dataset's name.
         micro_batches: The worker's micro-batches in a run that splits a script's work.
         follows_micro_batches: Whether the training loop computes only the micro-batches that are assigned to it.
-        make_micro_batch_report: Describes the loop's position in such a run; None while the worker does not train.
+        make_micro_batch_report: Describes the loop's state in such a run; None until the loop has joined.
         awaits_micro_batches: Whether the worker has asked for micro-batches and the reply is outstanding.
+        needs_settings: Whether the server may not know the script's settings yet.
     """
 
     def __init__(self) -> None:
@@ -34,6 +35,7 @@ class DataCursorTable:
         self.follows_micro_batches = False
         self.make_micro_batch_report: Callable[[], MicroBatchReport] | None = None
         self.awaits_micro_batches = False
+        self.needs_settings = True
         self._pending_heartbeat_ns = 0  # Timestamp of the report that awaits its reply, or 0.
 
     def cursor_for_dataset(self, spec: DataAssignment, batch_size: int) -> DataCursor:
@@ -60,7 +62,6 @@ class DataCursorTable:
     def release_untrained_samples(self) -> None:
         """Give all untrained samples back to the server, because this worker takes no more steps."""
         with self.condition:
-            self.make_micro_batch_report = None
             for cursor in self.by_name.values():
                 cursor.release_untrained_samples()
 
@@ -86,7 +87,7 @@ class DataCursorTable:
             return any(cursor.should_request_samples() for cursor in self.by_name.values())
 
     def report_micro_batches(self) -> MicroBatchReport | None:
-        """Return the position of the training loop for a heartbeat, or None if the worker needs no micro-batches."""
+        """Return the position of the training loop for a heartbeat, or None if the run does not split it."""
         with self.condition:
             return None if self.make_micro_batch_report is None else self.make_micro_batch_report()
 
@@ -94,12 +95,13 @@ class DataCursorTable:
         """Store the micro-batches that a heartbeat reply assigns."""
         with self.condition:
             self.micro_batches.on_assignment(assignment)
-            self.awaits_micro_batches = False
+            self.awaits_micro_batches = self.needs_settings = False
             self.condition.notify_all()
 
     def on_disconnect(self) -> None:
         """Stop expecting a reply to the last report of used samples, because the stream has ended."""
         with self.condition:
             self._pending_heartbeat_ns = 0
+            self.needs_settings = True
             for cursor in self.by_name.values():
                 cursor.on_reply_lost()

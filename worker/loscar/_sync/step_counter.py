@@ -59,6 +59,11 @@ class StepCounter:
         self.keeps_edits = self._is_finished() and self._has_uncounted_step
         self._has_uncounted_step = False
 
+    def count_skipped_step(self) -> None:
+        """Merge what has arrived, in place of an optimizer step that the loop has left out."""
+        self.is_step_skipped = True
+        self._count_step()
+
     def on_optimizer_step(self, optimizer: Optimizer) -> None:
         """Handle a step of any optimizer in this process."""
         if optimizer is not self.optimizer and not self._shadow_weights.is_tracking(optimizer):

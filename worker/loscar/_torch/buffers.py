@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from loscar._torch.indexing import copy_to_device
 from loscar._torch.module_wrappers import unwrapped_name
+from loscar._torch.private_api import NormBase
 from loscar_core.compression.integer_encoding import (
     FLOATS_PER_INTEGER_DTYPE,
     join_floats_into_integers,
@@ -197,7 +197,7 @@ def classify_tensors(
         persistent = is_state and key not in owner._non_persistent_buffers_set and not tensor.is_complex()
         real = _as_real(tensor)
         ref = TensorRef(owner, key, make_tensor_spec(name, real, saved=persistent))
-        if name in extra_buffers or (isinstance(owner, _NormBase) and key in ("running_mean", "running_var")):
+        if name in extra_buffers or (isinstance(owner, NormBase) and key in ("running_mean", "running_var")):
             extra_buffers = extra_buffers - {name}
             always_synced.append(ref)
         else:

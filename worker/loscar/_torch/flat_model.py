@@ -91,6 +91,7 @@ class FlatModel:
         metadata: Key-value pairs that must be equal on all workers.
 
     Attributes:
+        module: The model, without wrappers such as DDP.
         layout: Names, shapes and dtypes of the tensors.
         total_parameters: Number of coordinates of the entire module, even in a view from `range_view`.
         parameters: The trainable parameters.
@@ -115,6 +116,7 @@ class FlatModel:
     ) -> None:
         self._sizes = sizes
         *_, module = iter_wrapped_modules(module)
+        self.module = module
         _require_complete_model(module)
         named: list[tuple[str, Tensor]] = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
         for name, parameter in named:

@@ -12,9 +12,10 @@ from types import FrameType, MethodType
 from typing import Any
 from weakref import ref
 
-from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from loscar._torch.private_api import disable_dynamo
 
 STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
 """Name and file of the PyTorch function that calls an optimizer's `step` and the hooks."""
@@ -30,7 +31,7 @@ class OptimizerStepHook:
     def __init__(self, register: Callable[[Callable[..., None]], object]) -> None:
         self._listeners: dict[ref[object], Callable[[Any, Optimizer], None]] = {}
 
-        @_disable_dynamo  # Otherwise torch.compile(optimizer.step) would trace the listeners.
+        @disable_dynamo  # Otherwise torch.compile(optimizer.step) would trace the listeners.
         def hook(optimizer: Optimizer, *_: Any) -> None:
             self._dispatch(optimizer)
 

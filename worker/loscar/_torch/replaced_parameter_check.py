@@ -12,8 +12,8 @@ from typing import NoReturn
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
+from loscar._torch.private_api import NormBase
 from loscar_core.errors import ModelChangedError
 
 log = logging.getLogger("loscar.worker")
@@ -102,7 +102,7 @@ class ModelChangeDetector:
                 )
         for name, submodule in list(self._buffer_owners.items()):
             if submodule is not None and id(submodule) not in present_ids:
-                if isinstance(submodule, _NormBase):  # Training always changes its running statistics.
+                if isinstance(submodule, NormBase):  # Training always changes its running statistics.
                     self._raise_changed(name, "was replaced or removed after joining")
                 self._buffer_owners[name] = None
                 log.warning("%s was replaced or removed after joining: its buffers are not averaged any more", name)

@@ -103,7 +103,7 @@ class LoscarCallback(TrainerCallback):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._close_gate()
+        self._close_gate(error)
         self._global_model_scope.__exit__(exc_type, error, traceback)
         if self.session is not None:
             self.session.__exit__(exc_type, error, traceback)
@@ -145,9 +145,9 @@ class LoscarCallback(TrainerCallback):
         if isinstance(kwargs["lr_scheduler"], LambdaLR):
             self._stretch_schedule(kwargs["lr_scheduler"], state.max_steps)
 
-    def _close_gate(self) -> None:
+    def _close_gate(self, error: BaseException | None = None) -> None:
         if self._gate is not None:
-            self._gate.close()
+            self._gate.close(error)
 
     def _stretch_schedule(self, scheduler: LambdaLR, steps: int) -> None:
         """Stretch a schedule that was made for `steps` steps over the length of the run."""
@@ -218,7 +218,7 @@ class LoscarCallback(TrainerCallback):
             self._global_model_scope.close()
             self._finish()
         loss = kwargs["logs"].get("loss")
-        if loss is not None and self.session is not None:
+        if loss is not None and self.session is not None and self._gate is None:  # A gate reports computed losses.
             self.session.report_loss(float(loss))
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:

@@ -113,7 +113,8 @@ class LoscarCallback(Callback):
         self._optimizer_steps = trainer.global_step
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         # Lightning has divided the loss by the number of accumulated batches.
-        self.session.step(loss=loss * trainer.accumulate_grad_batches if isinstance(loss, Tensor) else None)
+        has_loss = isinstance(loss, Tensor) and self._gate is None  # A gate reports the losses that it has computed.
+        self.session.step(loss=loss * trainer.accumulate_grad_batches if has_loss else None)
         if self._gate is None and self.session.finished:
             trainer.should_stop = True
 
@@ -140,6 +141,8 @@ class LoscarCallback(Callback):
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._is_validating = False
+        if self._gate is not None:
+            self._gate.close(exception)
         self._patches.close()
         self._global_model_scope.__exit__(type(exception), exception, exception.__traceback__)
         if self.session is not None:

@@ -37,13 +37,3 @@ def test_restarted_worker_is_not_compared_with_its_previous_process() -> None:
     server.hello(3)
     report(server, {3: 7})
     assert warnings(server) == []
-
-
-def test_run_that_splits_work_reports_different_batches_instead() -> None:
-    server = ScriptedServer(config={"split_work": True}).start(1, 2, 3, 4)
-    report(server, {1: 7, 2: 7, 4: 0})
-    assert warnings(server) == []
-    report(server, {3: 8})
-    [text] = warnings(server)
-    assert text.startswith("workers w3, w1 and w2 began with different batches")
-    assert [len(server.received(peer, LogMessage)) for peer in range(1, 5)] == [1, 1, 1, 0]

@@ -4,22 +4,32 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from recovery_scenarios import RecoveryScenario
-from scripted_server import RUN_ID, ScriptedServer, incarnation
+from scripted_server import RUN_ID, ScriptedServer
 
-from loscar_core.data.micro_batch_schedule import MicroBatchAssignment, MicroBatchReport
+from loscar_core.data.micro_batches import (
+    TICKS_PER_STEP,
+    MicroBatchAssignment,
+    MicroBatchLedger,
+    MicroBatchReport,
+    ScriptSetting,
+    StepFingerprint,
+    TickRange,
+)
 from loscar_core.errors import ConfigError, RejectedError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, LeaveReason, WorkerReport
+from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, LeaveReason, LogMessage, WorkerReport
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.phases.training import Training
 from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.server.status import build_status
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
 from loscar_server.resume import load_start_state
@@ -29,84 +39,150 @@ def start(*peers: int) -> ScriptedServer:
     return ScriptedServer(config={"steps": 100}).start(*peers)
 
 
-def report(server: ScriptedServer, peer: int, per_step: int = 4, position: int = 0) -> MicroBatchAssignment | None:
+def report(server: ScriptedServer, peer: int, loss: float | None = None, **fields: Any) -> MicroBatchAssignment | None:
     """Send a heartbeat that asks for three micro-batches, and return the assignment, or None if there is no reply."""
-    loop = MicroBatchReport(100, per_step, position, num_queued=int(position > 0), compute_s=1.0, lookahead_s=2.0)
-    server.send(peer, Heartbeat(0, 0, WorkerReport(), micro_batches=loop))
+    loop = replace(MicroBatchReport(per_step=4, compute_s=1.0, lookahead_s=2.0), **fields)
+    server.send(peer, Heartbeat(0, 0, WorkerReport(loss=loss, done=not loop.lookahead_s), micro_batches=loop))
     reply = server.last(peer, HeartbeatReply)
     return None if reply is None else reply.micro_batches
+
+
+def micro_batches(*numbers: int) -> tuple[TickRange, ...]:
+    return tuple((number * TICKS_PER_STEP // 4, (number + 1) * TICKS_PER_STEP // 4) for number in numbers)
+
+
+def log(server: ScriptedServer) -> str:
+    return "\n".join(line.text for line in server.logged(LogLine))
 
 
 # --- workers whose loops differ -----------------------------------------------------------------------------
 
 
+def steps(*digests: int, passes: int = 4, samples: int = 32) -> tuple[StepFingerprint, ...]:
+    return tuple(StepFingerprint(step, digest, passes, samples) for step, digest in enumerate(digests))
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"steps": steps(1, 2, 3, 4, 5)}, None),
+        ({"steps": steps(1, 9, 9, 4, 9)}, None),
+        ({"steps": steps(0, 0, 0, 0, 0)}, None),
+        ({"steps": steps(1, 2, 4, 5, 6)}, "reads different batches from step 3 on"),
+        ({"steps": steps(9, 9, 9, passes=8), "per_step": 8}, None),
+        ({"steps": steps(9, 9, 9, passes=8, samples=64), "per_step": 8}, "has 64 samples in step 1 instead of 32"),
+        ({"total_steps": 50}, "takes 50 steps instead of 100"),
+    ],
+)
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_newer_worker_is_stopped_if_its_loop_differs(fields: dict[str, Any], error: str | None, is_ahead: bool) -> None:
+    server = start(1, 2)
+    report(server, 1, total_steps=100, steps=() if is_ahead else steps(1, 2, 3, 4, 5))
+    report(server, 2, **fields)
+    report(server, 1, total_steps=100, steps=steps(1, 2, 3, 4, 5))
+    if server.error(2) is None:
+        report(server, 2, **fields | {"steps": ()})
+    assert server.error(1) is None
+    assert error in str(server.error(2)) if error else server.error(2) is None
+
+
 @pytest.mark.parametrize("crashes", [False, True])
 def test_misconfigured_worker_does_not_block_the_run_after_it_has_left(crashes: bool) -> None:
-    """The run continues at step 10, which that worker had reached, although the micro-batches have new numbers."""
     server = start(1, 2, 3)
-    report(server, 1, per_step=64, position=640)
-    report(server, 2)
+    report(server, 1, total_steps=7)
+    report(server, 2, total_steps=100)
     assert isinstance(server.error(2), ConfigError)
     if crashes:
         server.drop(1)
     else:
         server.send(1, Leave(LeaveReason.LEFT))
-    assert report(server, 3) == MicroBatchAssignment(43, (40, 41, 42))
-    assert server.machine.micro_batches.progress == 0.1
+    assignment = report(server, 3, total_steps=100)
+    assert assignment is not None
+    assert assignment.held
 
 
-# --- the warning about micro-batches that are not trained ---------------------------------------------------
-
-
-def warnings(server: ScriptedServer) -> list[str]:
-    return [line.text for line in server.logged(LogLine) if "micro-batches" in line.text]
-
-
-LOST = ["worker w1 held about 3 micro-batches, which no other worker will train"]
-
-
-def test_worker_that_returns_after_a_cut_causes_no_warning() -> None:
+def test_different_settings_are_reported_once_with_their_values() -> None:
     server = start(1, 2)
-    report(server, 1)
+    report(server, 1, settings=(ScriptSetting("lr", "0.1"), ScriptSetting("seed", "0"), ScriptSetting("betas", "0")))
+    for _ in range(2):
+        report(
+            server,
+            2,
+            settings=(ScriptSetting("lr", "0.3"), ScriptSetting("seed", "0"), ScriptSetting("argument -x", "1")),
+        )
+    assert [line for line in log(server).splitlines() if "differs" in line] == [
+        "worker w2 differs from worker w1: lr is 0.3 instead of 0.1",
+        "worker w2 differs from worker w1: argument -x is 1 instead of not given",
+    ]
+    assert server.last(1, LogMessage) == server.last(2, LogMessage) is not None
+
+
+def test_worker_is_sent_the_loss_of_the_others() -> None:
+    server = start(1, 2, 3)
+    for peer, loss in enumerate([1.0, float("nan"), 5.0], 1):
+        assignment = report(server, peer, loss)
+    assert assignment is not None
+    assert assignment.loss == 1.0
+
+
+# --- failures and the end of the run ------------------------------------------------------------------------
+
+
+def test_worker_that_returns_after_a_cut_keeps_its_work_without_a_message() -> None:
+    server = start(1, 2)
+    first = report(server, 1)
     server.drop(1)
     server.hello(3, "w1", was_cut=True)
-    assert report(server, 3) == MicroBatchAssignment(3, (0, 1, 2))
-    server.tick(server.now + 100)
-    assert warnings(server) == []
+    assert report(server, 3) == first
+    assert "micro-batches" not in log(server)
 
 
-def test_worker_that_leaves_causes_a_warning_at_once() -> None:
+def test_work_of_a_worker_that_leaves_is_reassigned_from_the_position_of_another() -> None:
     server = start(1, 2)
     report(server, 1)
     server.send(1, Leave(LeaveReason.LEFT))
-    assert warnings(server) == LOST
+    assignment = report(server, 2, position=TICKS_PER_STEP // 4)
+    assert assignment is not None
+    assert assignment.held == ((TICKS_PER_STEP // 4, TICKS_PER_STEP),)
+    assert "reassigning the 3 micro-batches of worker w1" in log(server)
 
 
-def test_crashed_worker_causes_a_warning_after_the_recovery_timeout_although_it_was_restarted() -> None:
+def test_hung_worker_delays_the_end_by_the_round_timeout_and_its_micro_batches_are_counted() -> None:
+    server = ScriptedServer(config={"steps": 2}, limits={"round_timeout_s": 10.0}).start(1, 2)
+    for _ in range(3):
+        assert server.machine.ending.stop_reason is None
+        report(server, 2, position=TICKS_PER_STEP // 4, trained=micro_batches(0), compute_s=0.1)
+        report(server, 1, position=2 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4, 5, 6), lookahead_s=0.0)
+        server.now += 6
+    assert server.machine.ending.stop_reason == "the script of worker w2 has stood still for 12 s"
+    server.send(2, Leave(LeaveReason.LEFT))
+    for _ in ("open round", "final round"):
+        server.contribute(1)
+    assert log(server).count("micro-batches: 5 trained, 1 repeated, 3 never trained") == 1
+    assert server.last(1, LogMessage) == LogMessage("micro-batches: 5 trained, 1 repeated, 3 never trained")
+    assert build_status(server.machine, server.now).micro_batches == {"trained": 5, "repeated": 1, "never_trained": 3}
+
+
+def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
     server = start(1, 2)
-    report(server, 1)
-    server.drop(1)
-    deadline_s = server.now + server.machine.limits.recovery_timeout_s
-    server.hello(3, "w1", incarnation=incarnation("another process"))
-    report(server, 3)
-    server.tick(deadline_s - 1)
-    assert warnings(server) == []
-    assert server.machine.next_wakeup() == deadline_s
-    server.tick(deadline_s)
-    server.tick(deadline_s + 1)
-    assert warnings(server) == LOST
+    report(server, 2)
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    assert server.machine.ending.stop_reason == "all micro-batches are trained"
 
 
-def test_absent_worker_causes_a_warning_when_the_run_ends() -> None:
-    server = ScriptedServer(config={"steps": 100, "rounds": 1}, limits={"round_timeout_s": 10.0}).start(1, 2)
-    report(server, 1)
-    server.drop(1)
-    server.contribute(2)
-    server.contribute(2)
-    assert warnings(server) == []
-    server.tick(server.now + 10)
-    assert server.machine.phase is ServerPhase.FINISHED
-    assert warnings(server) == LOST
+def test_script_from_before_a_rollback_is_told_to_start_again() -> None:
+    server = ScriptedServer(config={"steps": 100, "generation": 1}).start(1)
+    report(server, 1, generation=0, position=50 * TICKS_PER_STEP, ledger=MicroBatchLedger(((0, 50 * TICKS_PER_STEP),)))
+    assert "rolled back to step 0" in str(server.error(1))
+    assert server.machine.micro_batches.ledger == MicroBatchLedger()
+
+
+@pytest.mark.parametrize(("steps", "is_extended"), [(None, False), (50, False), (100, False), (101, True)])
+def test_finished_run_is_extended_by_more_steps_than_it_has_trained(
+    steps: int | None, is_extended: bool, saved: SavedState
+) -> None:
+    finished = replace(saved, finish_reason="done", micro_batches=MicroBatchLedger(((0, 100 * TICKS_PER_STEP),)))
+    assert finished.is_continued_by_higher_limit(RunConfig(steps=steps, split_work=True)) is is_extended
 
 
 # --- a server whose options conflict with the run's ---------------------------------------------------------

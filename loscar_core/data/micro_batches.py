@@ -1,0 +1,271 @@
+"""The positions of a script's micro-batches, the messages that assign them, and a worker's side of the assignment.
+
+In a run that splits a script's work, every worker runs the script's whole loop. It computes the micro-batches that the
+server assigns to it, and skips the others.
+
+Positions count *ticks*, of which every optimizer step has `TICKS_PER_STEP`. A step's micro-batches divide its ticks
+evenly, so machines with different micro-batch sizes agree on positions. A micro-batch belongs to the worker that holds
+its first tick.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import islice, takewhile
+from math import isfinite
+
+from loscar_core.data.sample_ranges import merge_ranges, subtract_ranges
+from loscar_core.errors import MalformedMessageError
+
+TickRange = tuple[int, int]
+"""A half-open range [start, stop) of ticks."""
+
+TICKS_PER_STEP = 1 << 24
+MAX_MICRO_BATCHES_PER_STEP = 1 << 12
+"""With at most this many micro-batches per step, different fractions of a step are different ticks."""
+
+MAX_HELD_MICRO_BATCHES = 1024
+MAX_REPORTED_STEPS = 256
+MAX_REPORTED_SETTINGS = 128
+MAX_LOOKAHEAD_S = 3600.0
+MAX_TICK = 1 << 62
+
+STRIDE_WINDOW = 16
+"""Number of recent and of upcoming assignments from which a worker estimates its share of the work."""
+
+
+def first_tick(step: int, index: int, per_step: int) -> int:
+    """Return the tick at which micro-batch `index` of a step begins, if the step has `per_step` micro-batches."""
+    return step * TICKS_PER_STEP + index * TICKS_PER_STEP // per_step
+
+
+def count_ticks(ranges: Iterable[TickRange]) -> int:
+    return sum(stop - start for start, stop in ranges)
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatchLedger:
+    """The run's account of its micro-batches. Workers repeat it in their reports, so that it survives the server.
+
+    Attributes:
+        done: The ticks that need no training anymore, as ascending ranges.
+        position: All workers that train have passed this tick, so no earlier one is assigned anymore.
+        num_trained: Number of different micro-batches that have been trained.
+        num_repeated: Number of times that a micro-batch was trained once more.
+        lost_ticks: Number of ticks that were never trained, and were added to `done` to keep it short.
+    """
+
+    done: tuple[TickRange, ...] = ()
+    position: int = 0
+    num_trained: int = 0
+    num_repeated: int = 0
+    lost_ticks: int = 0
+
+    def __post_init__(self) -> None:
+        if max(self.position, self.num_trained, self.num_repeated, self.lost_ticks) > MAX_TICK:
+            raise MalformedMessageError("the counts of a micro-batch ledger are out of range")
+
+    @property
+    def end(self) -> int:
+        """The tick after the last one that is done."""
+        return self.done[-1][1] if self.done else 0
+
+    def union(self, other: MicroBatchLedger) -> MicroBatchLedger:
+        """Return what this ledger and an earlier or later version of it know together."""
+        return MicroBatchLedger(
+            done=tuple(merge_ranges(self.done + other.done)),
+            position=max(self.position, other.position),
+            num_trained=max(self.num_trained, other.num_trained),
+            num_repeated=max(self.num_repeated, other.num_repeated),
+            lost_ticks=max(self.lost_ticks, other.lost_ticks),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class StepFingerprint:
+    """What a worker's loop has read in one optimizer step, whether it has computed the step or not.
+
+    Attributes:
+        digest: A 32-bit hash of the step's first batch, or 0 if the batch is unknown.
+        num_samples: Number of samples in all micro-batches of the step, or 0 if it is unknown.
+    """
+
+    step: int
+    digest: int
+    num_micro_batches: int
+    num_samples: int
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptSetting:
+    """A value that should be equal on all machines, such as an argument of the script or the learning rate."""
+
+    name: str
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatchReport:
+    """The state of a worker's training loop, which it sends with each heartbeat.
+
+    Attributes:
+        per_step: Number of micro-batches in the loop's current steps.
+        total_steps: Number of optimizer steps that the script is expected to take, or 0 if it is unknown.
+        takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
+        generation: The run's generation when the loop joined.
+        position: The loop has begun all micro-batches before this tick.
+        frontier: The `frontier` of the last assignment that the worker has received.
+        held: The assigned ticks that the optimizer has not trained yet.
+        trained: One range for each micro-batch that the worker has trained, until a reply confirms it.
+        ledger: The last ledger that the worker has received, and the ticks at which its loop had no micro-batch.
+        compute_s: Seconds that the loop needs for a micro-batch that it computes.
+        skip_s: Seconds that the loop needs for a micro-batch that it skips.
+        lookahead_s: How many seconds ahead the worker wants to know its assignments; 0 once its loop has ended.
+        steps: The steps that have ended since the previous report.
+        settings: The script's settings, until the first reply.
+    """
+
+    per_step: int
+    total_steps: int = 0
+    takes_whole_steps: bool = False
+    generation: int = 0
+    position: int = 0
+    frontier: int = 0
+    held: tuple[TickRange, ...] = ()
+    trained: tuple[TickRange, ...] = ()
+    ledger: MicroBatchLedger = MicroBatchLedger()
+    compute_s: float = 0.0
+    skip_s: float = 0.0
+    lookahead_s: float = 0.0
+    steps: tuple[StepFingerprint, ...] = ()
+    settings: tuple[ScriptSetting, ...] = ()
+
+    def __post_init__(self) -> None:
+        if not 0 < self.per_step <= MAX_MICRO_BATCHES_PER_STEP or max(self.position, self.frontier) > MAX_TICK // 2:
+            raise MalformedMessageError("a micro-batch report has counts that are out of range")
+        if not all(0 <= seconds <= MAX_LOOKAHEAD_S for seconds in (self.compute_s, self.skip_s, self.lookahead_s)):
+            raise MalformedMessageError("a micro-batch report has durations that are out of range")
+        if len(self.steps) > MAX_REPORTED_STEPS or len(self.settings) > MAX_REPORTED_SETTINGS:
+            raise MalformedMessageError("a micro-batch report has too many steps or settings")
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatchAssignment:
+    """The server's reply to a `MicroBatchReport`. It replaces all earlier replies.
+
+    Attributes:
+        frontier: The worker skips the ticks before this one that it does not hold, and waits at this one.
+        held: All ticks that the worker has to train, as ascending ranges.
+        cells_per_step: Number of equal parts of a step that the server assigns separately.
+        largest_share: The fraction of the recent assignments that went to the fastest worker.
+        loss: The recent training loss of the other workers, if they report one.
+    """
+
+    frontier: int
+    held: tuple[TickRange, ...] = ()
+    ledger: MicroBatchLedger = MicroBatchLedger()
+    cells_per_step: int = 1
+    largest_share: float = 1.0
+    loss: float | None = None
+
+    def __post_init__(self) -> None:
+        if not 0 < self.largest_share <= 1 <= self.cells_per_step or not isfinite(self.loss or 0.0):
+            raise MalformedMessageError("a micro-batch assignment has values that are out of range")
+
+
+class MicroBatchCursor:
+    """A worker's side of the assignment. It is not thread-safe.
+
+    Attributes:
+        position: The loop has begun all micro-batches before this tick.
+        assignment: The latest reply of the server.
+        upcoming: The assigned ticks from `position` on.
+    """
+
+    def __init__(self) -> None:
+        self.position = 0
+        self.assignment = MicroBatchAssignment(frontier=0)
+        self.upcoming: deque[TickRange] = deque()
+        self._ledger = MicroBatchLedger()
+        self._begun: list[TickRange] = []  # Computed, but the optimizer has not used their gradients yet.
+        self._own_starts: set[int] = set()  # Of the computed micro-batches of the current step.
+        self._trained: list[TickRange] = []
+        self._num_reported = 0  # Of `_trained`.
+        self._recent: deque[TickRange] = deque(maxlen=STRIDE_WINDOW)
+
+    @property
+    def stride(self) -> float:
+        """The inverse of this worker's share of the micro-batches around its position."""
+        ranges = [*self._recent, *islice(self.upcoming, STRIDE_WINDOW)]
+        if len(ranges) < 2:
+            return 1.0
+        return max(1.0, (ranges[-1][0] - ranges[0][0]) / count_ticks(ranges[:-1]))
+
+    def make_report(self, per_step: int) -> MicroBatchReport:
+        """Return a report with the loop's position and its work, to which the caller adds the remaining fields."""
+        trained = self._trained[:MAX_MICRO_BATCHES_PER_STEP]
+        self._num_reported = len(trained)
+        return MicroBatchReport(
+            per_step=per_step,
+            position=self.position,
+            frontier=self.assignment.frontier,
+            held=tuple(merge_ranges([*self._begun, *self.upcoming])),
+            trained=tuple(trained),
+            ledger=self._ledger,
+        )
+
+    def on_assignment(self, assignment: MicroBatchAssignment) -> None:
+        """Adopt a reply, which may answer an earlier report than the latest."""
+        self.assignment = assignment
+        self.upcoming = deque(subtract_ranges(assignment.held, [(0, self.position)]))
+        self._ledger = self._ledger.union(assignment.ledger)
+        reported, unreported = self._trained[: self._num_reported], self._trained[self._num_reported :]
+        unconfirmed = {start for start, _ in subtract_ranges(reported, assignment.ledger.done)}
+        # A partly confirmed range is one that another worker has trained with smaller micro-batches.
+        self._trained = [ticks for ticks in reported if ticks[0] in unconfirmed]
+        self._num_reported = len(self._trained)
+        self._trained += unreported
+
+    def is_own(self, step: int, index: int, per_step: int) -> bool | None:
+        """Return whether the loop's next micro-batch is this worker's, or None if the server has not said so yet."""
+        tick = first_tick(step, index % per_step, per_step)
+        if index >= per_step:  # The step is longer than expected, so its owners repeat.
+            return tick in self._own_starts
+        if any(tick < stop for _, stop in takewhile(lambda ticks: ticks[0] <= tick, self.upcoming)):
+            return True
+        return False if tick < self.assignment.frontier else None
+
+    def begin(self, step: int, index: int, per_step: int, *, is_own: bool) -> None:
+        """Record that the loop computes or skips its next micro-batch."""
+        if index == 0:
+            self._own_starts.clear()
+        lap, index = divmod(index, per_step)
+        start, stop = first_tick(step, index, per_step), first_tick(step, index + 1, per_step)
+        if is_own and lap:
+            self._begun.append((start, start + lap))  # The server counts ranges, so each needs a distinct one.
+        elif is_own:
+            self._begun.append((start, stop))
+            self._recent.append((start, stop))
+            self._own_starts.add(start)
+        self._advance_to(stop)
+
+    def on_update(self, *, applies: bool) -> None:
+        """Record that the optimizer has used the gradients of the begun micro-batches, or has discarded them."""
+        if applies:
+            self._trained += self._begun
+        self._begun = []
+
+    def pass_empty_ticks(self, stop: int) -> None:
+        """Move to the tick `stop`, because no micro-batch lies before it. The last step of an epoch may be short."""
+        if self.position < stop:
+            self._ledger = self._ledger.union(MicroBatchLedger(done=((self.position, stop),)))
+            self._advance_to(stop)
+
+    def _advance_to(self, position: int) -> None:
+        self.position = max(self.position, position)
+        while self.upcoming and self.upcoming[0][0] < self.position:
+            _, stop = self.upcoming.popleft()
+            if self.position < stop:
+                self.upcoming.appendleft((self.position, stop))

@@ -1,0 +1,157 @@
+"""Follows a loop that calls `loscar.should_compute` before each micro-batch, and that skips the others by itself.
+
+Such a loop may skip its optimizer steps too, so its position is the number of its calls. Each group of as many calls
+as preceded the first optimizer step counts as a step.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import traceback
+from contextlib import ExitStack
+from types import CodeType, FrameType
+
+from torch.optim import Optimizer
+
+from loscar._attach.batch_fingerprint import count_samples, has_tensors
+from loscar._attach.loop import Patches, RunBackward, ScriptHistory, ScriptLoop
+from loscar._attach.loop_end import find_skipped_counter, is_in_loop_around, loop_variables
+from loscar._attach.output_replay import CallSite
+from loscar._attach.skipped_schedulers import SkippedSchedulers
+from loscar._attach.work_splitting import MicroBatch
+from loscar.session import Session
+
+log = logging.getLogger("loscar.worker")
+
+PARTIAL_REMEDY = "put only the forward and the backward pass under `if loscar.should_compute():`"
+
+MAX_LONG_STEPS = 3
+"""Number of computed steps in a row without an optimizer step at which the loop is refused. A NaN may cause one."""
+
+
+class AskingLoop(ScriptLoop):
+    """A loop that asks whether a micro-batch is this worker's."""
+
+    skip_note = (
+        "This error occurred after `loscar.should_compute` had returned False. It may do so for a whole epoch, so the "
+        "script must not rely on what the loop's body leaves behind (docs/guides/split-work.md)."
+    )
+
+    def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
+        super().__init__(session, optimizer, patches, history)
+        _, splitter = self._start_at_saved_position()
+        # If the loop skips the line with the optimizer's step, gradients must not be left over from a part of a step.
+        splitter.takes_whole_steps = True
+        self._per_step = max(1, history.num_questions // (1 + history.num_omitted_steps))
+        self._index = 0  # Of the next pass in its step.
+        self._weight = 1.0
+        self._own_generators = ExitStack()  # Open from the answer to the end of the pass's last backward call.
+        self._num_backward_calls = len(history.backward_sites) // self._per_step  # In the current pass.
+        self._backward_calls_per_pass = sys.maxsize
+        self._has_own_pass = True  # In the current step.
+        self._num_long_steps = 0
+        self._checked_lines: set[tuple[CodeType, int]] = set()
+        self._skipped_schedulers = SkippedSchedulers(
+            self._schedulers,
+            patches,
+            self._is_in_body,
+            lambda: self.refuse("its body steps a scheduler only in some steps", PARTIAL_REMEDY),
+        )
+        patches.callback(self.use_script_random_numbers)
+
+    def should_compute(self, batch: object, caller: FrameType) -> bool:
+        """Begin the next micro-batch, and return whether it is this worker's."""
+        self.use_script_random_numbers()
+        if self._num_backward_calls:
+            self._backward_calls_per_pass = min(self._backward_calls_per_pass, self._num_backward_calls)
+        self._num_backward_calls = 0
+        if not self._index:
+            self._end_step()
+        data = self._history.loaded_batch if batch is None else batch
+        data = data if has_tensors(data) else loop_variables(caller)
+        self._check_call(caller, data)
+        step, index = self._num_steps, self._index
+        self._weight = self._decide(MicroBatch(step, index, self._per_step, data, count_samples(data)))
+        self._num_steps, self._index = divmod(step * self._per_step + index + 1, self._per_step)
+        self.is_skipping = not self._weight
+        if self._weight:
+            self.has_run_model = self._has_own_pass = True
+            self._own_generators.enter_context(self._random_numbers)
+        else:
+            self.after_step()
+        return self._weight > 0
+
+    def use_script_random_numbers(self) -> None:
+        """Give the script its random numbers back, because code that every machine runs may follow."""
+        self._own_generators.close()
+
+    def _check_call(self, caller: FrameType, data: object) -> None:
+        if (caller.f_code, caller.f_lineno) in self._checked_lines:
+            return
+        self._checked_lines.add((caller.f_code, caller.f_lineno))
+        if (counter := find_skipped_counter(caller)) is not None:
+            reason = f"its `continue` also skips the increment of `{counter}`, which would then differ between machines"
+            self.refuse(reason, PARTIAL_REMEDY)
+        if not has_tensors(data):
+            log.warning(
+                "should_compute() sees no batch, so the machines cannot check their data. If the script loads a batch "
+                "only after that call, they all train the same ones. Load it first, and call should_compute(batch)"
+            )
+
+    def _is_in_body(self) -> bool:
+        """Return whether the caller runs inside the loop that asks."""
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+        question = self._history.last_question
+        return question is not None and any(is_in_loop_around(frame, question) for frame in frames)
+
+    def _end_step(self) -> None:
+        """Do what the loop has left out in the step that has just ended, and check that it had the expected length."""
+        has_updated = self.num_passes - self._passes_at_update < self._per_step
+        if self._has_own_pass:
+            self._num_long_steps = 0 if has_updated else self._num_long_steps + 1
+            self._skipped_schedulers.on_computed_step()
+        elif not has_updated:
+            self._session.internals.step_counter.count_skipped_step()
+            if self._splitter is not None and self._splitter.takes_whole_steps:
+                self._skipped_schedulers.on_skipped_step()
+        self._has_own_pass = False
+        if self._num_long_steps >= MAX_LONG_STEPS:
+            self.refuse(
+                f"its later steps have more micro-batches than the {self._per_step} of its first step",
+                "take the first optimizer step after as many micro-batches as the others",
+            )
+
+    def on_backward(self, run: RunBackward, site: CallSite) -> None:
+        if self._history.loaded_batch is not None and self._weight and self.num_passes and not self._num_backward_calls:
+            self.refuse(
+                "it loads a batch only if should_compute() is true, so all machines would train the same batches",
+                "load each batch before that call",
+            )
+        self._history.backward_sites.append(site)
+        run(self._weight if self._has_new_passes else 1.0)  # Otherwise it may belong to an evaluation.
+        self._num_backward_calls += 1
+        if self._num_backward_calls >= self._backward_calls_per_pass:
+            self.use_script_random_numbers()
+        self._watch_for_end()  # The last micro-batches may not make up a step.
+
+    def on_closure_repeated(self, optimizer: Optimizer) -> None:
+        """Allow it, because the whole step belongs to one worker."""
+        if self.num_passes:
+            self.use_script_random_numbers()
+            self._own_generators.enter_context(self._random_numbers)
+        self._num_backward_calls -= 1  # The number of repetitions varies.
+
+    def on_step(self, optimizer: Optimizer) -> bool:
+        splitter = self.splitter
+        if splitter is not None and not self._weight:  # The loop takes its optimizer steps also if it skips a pass.
+            splitter.takes_whole_steps = False
+        if splitter is not None and splitter.takes_whole_steps and self._index and self._skipped_schedulers.is_needed:
+            self.refuse("its steps differ in length, so the skipped steps of its scheduler are unknown", PARTIAL_REMEDY)
+        was_first_step = self.is_first_step
+        applies = super().on_step(optimizer)
+        self._num_steps += was_first_step
+        return applies
+
+    def _describe_first_step(self) -> tuple[int, int, int]:
+        return self._num_steps, self._per_step, self._per_step

@@ -1,0 +1,358 @@
+"""The base classes of the objects that follow a script's training loop, and skip the micro-batches of other workers.
+
+A pass is one forward and one backward computation over a micro-batch. In a run that splits a script's work, the worker
+skips the passes of other workers. After the end of any run it skips all of them, so that the script soon reaches its
+own evaluation and saving code. The loop's counters, data position and learning rate advance as usual.
+
+The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from loscar._attach.loop_end import Line, LoopEndWatcher
+from loscar._attach.model_discovery import has_stepped, live_instances
+from loscar._attach.output_replay import CallSite
+from loscar._attach.script_settings import describe_script, scheduled_steps
+from loscar._attach.side_effects import OwnRandomNumbers
+from loscar._attach.work_splitting import ASK_REMEDY, MicroBatch, WorkSplitter, cannot_split_error
+from loscar._torch.private_api import disable_dynamo, pytree
+from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar.session import Session
+
+log = logging.getLogger("loscar.worker")
+
+POSITION_KEY = "loscar_position"
+"""Key in the first parameter group of an optimizer's state dict, which holds the run's ID and the script's step."""
+
+RunBackward = Callable[[float], None]
+"""Runs the script's backward call, with the loss multiplied by the given factor."""
+
+
+class Patches(ExitStack):
+    """Replaces functions in the training thread until it is closed.
+
+    Attributes:
+        thread_id: The training thread, or None to replace them in all threads.
+    """
+
+    thread_id: int | None = None
+    is_closed = False
+
+    def replace(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
+        """Make the attribute `name` of `owner` call `handler(original, ...)`."""
+        original = getattr(owner, name)
+        is_inherited = name not in getattr(owner, "__dict__", {name})
+
+        @functools.wraps(original)
+        @disable_dynamo(recursive=False)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if self.is_closed or self.thread_id not in (None, threading.get_ident()):
+                return original(*args, **kwargs)
+            return handler(original, *args, **kwargs)
+
+        setattr(owner, name, wrapper)
+
+        @self.callback
+        def restore() -> None:
+            if getattr(owner, name) is not wrapper:  # A later patch calls this one.
+                return
+            if is_inherited:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, original)
+
+    def close(self) -> None:
+        self.is_closed = True
+        super().close()
+
+
+@dataclass(slots=True)
+class ScriptHistory:
+    """What a script has done, as far as a loop needs to know it when it starts and later.
+
+    Attributes:
+        setup_stacks: The script's call stacks when it was attached, and when it created its first parameter.
+        started_at: The `time.time()` at which it was attached.
+        backward_sites: The backward calls since the last optimizer step that no loop has accounted for.
+        num_omitted_steps: Number of steps before joining, which a gradient scaler has omitted because of overflows.
+        num_questions: Number of calls of `should_compute`.
+        last_question: The line of the latest such call.
+        loaded_batch: What a `DataLoader` has yielded since the last pass began, or None.
+    """
+
+    setup_stacks: list[list[Line]]
+    started_at: float = field(default_factory=time.time)
+    backward_sites: list[CallSite] = field(default_factory=list)
+    num_omitted_steps: int = 0
+    num_questions: int = 0
+    last_question: Line | None = None
+    loaded_batch: object = None
+
+
+class Loop:
+    """Decides which passes of a script are computed, and which optimizer steps change the model.
+
+    Args:
+        optimizer: The script's optimizer, just before a step or before the first pass.
+
+    Attributes:
+        num_passes: Number of training passes so far, computed or skipped.
+        is_skipping: Whether the latest pass was skipped in a way that may make the script fail.
+        is_first_step: Whether the current step began before joining, so that all of its passes are computed.
+        has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
+        skip_note: What to tell the user about an exception while `is_skipping` is true.
+    """
+
+    skip_note = ""
+
+    def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
+        self.num_passes = 0
+        self.is_skipping = False
+        self.is_first_step = True
+        self.has_run_model = True
+        self._session = session
+        self._optimizer = optimizer
+        self._patches = patches
+        self._history = history
+        self._splitter: WorkSplitter | None = None
+        self._schedulers: list[LRScheduler] = []
+        self._passes_at_update = 0
+        self._num_computed = 0  # Since the last update.
+        self._applies_update = False
+        self._last_allowed_step = -1  # A step that may follow the script's own end of the run, and is skipped.
+        device = session.internals.flat_model.parameters[0].device
+        self._random_numbers = OwnRandomNumbers((torch.initial_seed() + 1 + session.slot) % (1 << 32), device)
+
+    @property
+    def splitter(self) -> WorkSplitter | None:
+        """The object that assigns passes, or None if there is nothing left to train."""
+        return None if self._session.finished else self._splitter
+
+    @property
+    def _has_new_passes(self) -> bool:
+        """Whether a pass has begun since the last optimizer step."""
+        return self.num_passes != self._passes_at_update
+
+    def _start_splitting(self, first_step: int, settings: dict[str, object]) -> WorkSplitter:
+        """Create the splitter for a script that has started at `first_step`, with a trainer's further `settings`."""
+        trains_model = self._session.internals.flat_model.shadow_weights.trains_model
+        schedulers = (scheduler for scheduler in live_instances(LRScheduler) if hasattr(scheduler, "optimizer"))
+        self._schedulers = [s for s in schedulers if trains_model(unwrap_optimizer(s.optimizer))]
+        if any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in self._schedulers):
+            raise cannot_split_error(
+                "ReduceLROnPlateau would choose different learning rates on different machines", "use a fixed schedule"
+            )
+        description = describe_script(self._optimizer, self._schedulers, settings, is_resumed=first_step > 0)
+        self._splitter = WorkSplitter(self._session, first_step, description)
+        has_dropout = any(
+            getattr(m, "p", 0) for m in self._session.internals.flat_model.module.modules() if _is_dropout(m)
+        )
+        if has_dropout and first_step == 0 and self.is_first_step:
+            # The first step has drawn as many numbers as this machine's device and micro-batch size need.
+            torch.default_generator.manual_seed((torch.initial_seed() + 1) % (1 << 63))
+        return self._splitter
+
+    def refuse(self, reason: str, remedy: str = ASK_REMEDY) -> None:
+        """Raise ConfigError, unless the run has finished so that nothing can go wrong anymore."""
+        if self.splitter is not None:
+            raise cannot_split_error(reason, remedy)
+
+    def _decide(self, batch: MicroBatch) -> float:
+        """Begin a pass, and return the factor for its gradient, which is 0 if the pass is skipped."""
+        self.num_passes += 1
+        self._history.loaded_batch = None
+        if self._splitter is not None and self._splitter.has_ended_run and batch.step != self._last_allowed_step:
+            raise self._late_training_error()
+        splitter = self.splitter
+        weight = 0.0 if splitter is None else splitter.begin_pass(batch)
+        self._num_computed += weight > 0
+        return weight
+
+    def _late_training_error(self) -> Exception:
+        return cannot_split_error("it starts a second training, and a run covers only one", "train once for each run")
+
+    def on_backward(self, run: RunBackward, site: CallSite) -> None:
+        """Run or skip a backward call that is part of no other one, and of no forward pass."""
+        raise NotImplementedError
+
+    def on_closure_repeated(self, optimizer: Optimizer) -> None:
+        self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step")
+
+    def on_step(self, optimizer: Optimizer) -> bool:
+        """Account for a step of `optimizer` after its passes, and return whether it should change the parameters.
+
+        A step without a computed pass is omitted. With a zero gradient, it would move the weights by their momentum
+        and decay, and some optimizers would take it for convergence.
+        """
+        if self.is_first_step or self._has_new_passes:
+            splitter = self.splitter
+            if splitter is not None and self.is_first_step:
+                self._num_computed = splitter.record_first_step(*self._describe_first_step())
+            self._applies_update = splitter is not None and self._num_computed > 0
+            if splitter is not None:
+                splitter.on_update(applies=self._applies_update)
+        elif self._history.backward_sites:  # Otherwise it uses the same gradients as the previous optimizer.
+            if self._splitter is not None and self._splitter.has_ended_run:
+                raise self._late_training_error()
+            if self.num_passes and not self._applies_update:
+                self.refuse("it trains on a batch that the run has not assigned", "train all batches in the same way")
+        self.is_first_step = False
+        self._passes_at_update = self.num_passes
+        self._num_computed = 0
+        self._history.backward_sites.clear()
+        return self._applies_update
+
+    def _describe_first_step(self) -> tuple[int, int, int]:
+        """Return the arguments of `WorkSplitter.record_first_step`."""
+        raise NotImplementedError
+
+    def after_step(self) -> None:
+        """Prepare for the end of the script's training, which may follow any step."""
+
+    def on_script_end(self) -> None:
+        """Warn if the script, which has ended normally, may have saved another model than the run's."""
+
+    def finish(self) -> None:
+        """Wait for the run's final model, because the script's loop has ended."""
+        if self.splitter is not None:
+            self.splitter.finish()
+
+
+def _is_dropout(module: nn.Module) -> bool:
+    return type(module).__module__ == nn.Dropout.__module__
+
+
+def scale_losses(tensors: Any, factor: float) -> Any:
+    if factor == 1:
+        return tensors
+    with torch.enable_grad():
+        return pytree.tree_map_only(Tensor, lambda loss: loss * factor, tensors)
+
+
+class ScriptLoop(Loop):
+    """A loop that the script has written itself, so that its position and its end have to be inferred."""
+
+    def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
+        super().__init__(session, optimizer, patches, history)
+        self._num_steps = 0  # Of the script, including those before it was resumed.
+        self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
+        self._is_saving = False
+        self._run_id = session.status.run_id
+        self._scheduler_offsets: dict[LRScheduler, int] = {}
+        self._end_watcher = LoopEndWatcher(self.finish, history.setup_stacks, history.started_at)
+        patches.callback(self._end_watcher.stop)
+
+    def _start_at_saved_position(self) -> tuple[int, WorkSplitter]:
+        """Start splitting, and return the step at which this process has started, and the splitter."""
+        run_id, _, position = self._optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
+        if run_id != self._run_id and has_stepped(self._optimizer):
+            raise cannot_split_error(
+                "it resumes from a checkpoint that this run did not write, so its step is unknown",
+                "start the script from its first step, from which it will skip forward",
+            )
+        first_step = int(position) if run_id == self._run_id else 0
+        splitter = self._start_splitting(first_step, {})
+        self._num_steps = first_step + self._history.num_omitted_steps
+        counting = (scheduler for scheduler in self._schedulers if hasattr(scheduler, "last_epoch"))
+        self._scheduler_offsets = {scheduler: scheduler.last_epoch - self._num_steps for scheduler in counting}
+        for name in ("state_dict", "__getstate__"):
+            self._patches.replace(nn.Module, name, self._on_save)
+        self._patches.callback(self._optimizer.register_state_dict_post_hook(self._add_position).remove)
+        return first_step, splitter
+
+    def _add_position(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
+        # In the optimizer itself, a changing value would make `torch.compile` compile every step again.
+        state_dict["param_groups"][0][POSITION_KEY] = f"{self._run_id}:{self._num_steps}"
+
+    def _decide(self, batch: MicroBatch) -> float:
+        self._end_watcher.stop()
+        splitter = self.splitter
+        if splitter is not None and not self.num_passes:
+            # Only a scheduler that has followed the first step counts steps. The others count epochs.
+            offsets = self._scheduler_offsets.items()
+            following = ((s, offset) for s, offset in offsets if s.last_epoch - batch.step == offset)
+            totals = ((scheduled_steps(scheduler) or offset) - offset for scheduler, offset in following)
+            splitter.total_steps = splitter.total_steps or max([0, *totals])
+        if splitter is not None and 0 < splitter.total_steps <= batch.step:
+            log.info("the script takes more than %d steps, so the run continues until it ends", splitter.total_steps)
+            splitter.total_steps = 0
+        return super()._decide(batch)
+
+    def on_step(self, optimizer: Optimizer) -> bool:
+        self._end_watcher.stop()
+        if self.splitter is not None:
+            self._end_watcher.record_step()
+        return super().on_step(optimizer)
+
+    def _watch_for_end(self) -> None:
+        # With --steps, the user has said that the script goes on, for example with a second loop.
+        if self.splitter is not None and self._num_steps >= (self.splitter.expected_steps or 0):
+            self._end_watcher.start()
+
+    def after_step(self) -> None:
+        self._watch_for_end()
+        is_expected_end = self.splitter is not None and self._num_steps == self.splitter.expected_steps
+        if is_expected_end and not self._end_watcher.can_watch:
+            self._finish_at_expected_step()
+
+    def _finish_at_expected_step(self) -> None:
+        # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
+        self._last_allowed_step = self._num_steps
+        self.finish()
+
+    def _on_save(self, get_state: Callable[..., Any], module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        """End the run if the script saves its model at the expected last step, although its loop could continue."""
+        if self._is_saving:  # A submodule.
+            return get_state(module, *args, **kwargs)
+        trained_ids = set(map(id, self._session.internals.flat_model.parameters))
+        if not trained_ids.isdisjoint(map(id, module.parameters())):
+            splitter = self.splitter
+            if splitter is not None and self._num_steps == splitter.total_steps and not self._num_computed:
+                self._end_watcher.stop()
+                self._finish_at_expected_step()
+            self._saved_at_step = None if self._session.finished else self._num_steps
+        self._is_saving = True
+        try:
+            return get_state(module, *args, **kwargs)
+        finally:
+            self._is_saving = False
+
+    def _late_training_error(self) -> Exception:
+        return cannot_split_error(
+            f"it continues to train after the run has ended at step {self._num_steps}, where the script left its loop "
+            "or saved its model for the expected last time",
+            "give the server --steps with the number of steps of all its loops; with --resume, that extends the run",
+        )
+
+    def on_script_end(self) -> None:
+        splitter = self._splitter
+        if splitter is None:
+            return
+        if self._saved_at_step is not None and self._num_steps - self._saved_at_step <= 1:
+            log.warning(
+                "the script has saved its model at step %d, before it was known that no training follows. That file "
+                "lacks the other workers' last updates; use the run's final model, and next time --steps %d",
+                self._saved_at_step,
+                self._saved_at_step,
+            )
+        elif self._num_steps < (splitter.expected_steps or 0) and not self._session.finished:
+            log.warning(
+                "the script took %d steps, not %d, so it used its model before the run's final round; use the run's "
+                "final model, and next time --split-work without --steps",
+                self._num_steps,
+                splitter.expected_steps,
+            )

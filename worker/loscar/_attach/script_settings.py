@@ -1,0 +1,92 @@
+"""Describes a training script, so that the server can report how a joining worker differs from the others."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, OneCycleLR, PolynomialLR
+
+from loscar_core.data.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
+
+MAX_VALUE_LENGTH = 100
+
+SECRET_NAME = re.compile(r"token(?!s|iz)|key|secret|password|credential|auth", re.IGNORECASE)
+"""Matches the names of arguments whose values must not leave the machine."""
+
+IMPLEMENTATION_OPTIONS = frozenset({"capturable", "differentiable", "foreach", "fused"})
+"""Options of PyTorch's optimizers that depend on the device, and do not change the update."""
+
+
+def describe_script(
+    optimizer: Optimizer, schedulers: Sequence[LRScheduler], extra: Mapping[str, object], *, is_resumed: bool
+) -> tuple[ScriptSetting, ...]:
+    """Return the script's file, optimizer settings and arguments, and the settings in `extra`."""
+    values = {"the script": _describe_file(), "the optimizer": type(optimizer).__name__, **extra}
+    values["the scheduler"] = ", ".join(sorted(type(scheduler).__name__ for scheduler in schedulers)) or "none"
+    values["the seed"] = torch.initial_seed()
+    if not is_resumed:  # Schedulers change the learning rate and the momentum.
+        values |= _iter_hyperparameters(optimizer)
+    values |= _iter_arguments(sys.argv[1:])
+    settings = (ScriptSetting(name[:MAX_VALUE_LENGTH], str(value)[:MAX_VALUE_LENGTH]) for name, value in values.items())
+    return tuple(settings)[:MAX_REPORTED_SETTINGS]
+
+
+def _describe_file() -> str:
+    path = Path(sys.argv[0] if sys.argv else "")
+    with suppress(OSError):
+        # The first line of an installed command names the interpreter, and Git may change the line endings.
+        lines = [line for line in path.read_bytes().splitlines() if not line.startswith(b"#!")]
+        return f"{path.name} with checksum {blake2b(b' '.join(lines), digest_size=4).hexdigest()}"
+    return path.name
+
+
+def _iter_hyperparameters(optimizer: Optimizer) -> Iterator[tuple[str, object]]:
+    for index, group in enumerate(optimizer.param_groups[:4]):
+        for name in sorted((optimizer.defaults.keys() & group.keys()) - IMPLEMENTATION_OPTIONS):
+            value = group.get("initial_lr", group[name]) if name == "lr" else group[name]
+            if isinstance(value, int | float | str | tuple | torch.Tensor):
+                yield f"the optimizer's {name}" + (f" in group {index}" if index else ""), value
+
+
+def _iter_arguments(arguments: Iterable[str]) -> Iterator[tuple[str, object]]:
+    """Yield each option with its values, and each positional argument with its number."""
+    values: dict[str, list[str]] = {}
+    option = None
+    for number, argument in enumerate(arguments, 1):
+        name, equals, value = argument.partition("=")
+        if equals:
+            values.setdefault(name, []).append(value)
+            option = None
+        elif re.match("--?[a-zA-Z]", argument):
+            option = argument
+            values.setdefault(option, [])
+        else:
+            values.setdefault(option or str(number), []).append(argument)
+    for name, words in values.items():
+        text = re.sub(r"://[^/@\s]+@", "://", " ".join(words))  # A URL may contain a password.
+        yield f"argument {name}", "given" if SECRET_NAME.search(name) or not words else text
+
+
+def scheduled_steps(scheduler: LRScheduler) -> int | None:
+    """Return after how many calls of `step` a schedule is complete, or None if it has no end or does not tell."""
+    if isinstance(scheduler, OneCycleLR):
+        return scheduler.total_steps
+    if isinstance(scheduler, CosineAnnealingLR):
+        return int(scheduler.T_max)
+    if isinstance(scheduler, PolynomialLR):
+        return scheduler.total_iters
+    if isinstance(scheduler, LambdaLR):  # The schedules of Transformers, Diffusers and torchtune.
+        factor = scheduler.lr_lambdas[0]
+        with suppress(TypeError, ValueError, KeyError):
+            variables = factor.keywords if isinstance(factor, partial) else inspect.getclosurevars(factor).nonlocals
+            return int(variables["num_training_steps"])
+    return None

@@ -1,0 +1,223 @@
+"""Finds and contains the side effects of code that only some machines run: random numbers and changed attributes.
+
+The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import math
+import operator
+import random
+import textwrap
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
+
+from loscar._torch.private_api import pytree
+
+MAX_SEARCH_DEPTH = 2
+MAX_SEARCHED_ITEMS = 64
+"""Limits of the search for tensors in an attribute. Of a sequence, only the last items are searched."""
+
+_BASE_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
+
+_OTHER_METHODS = "on_", "validation_", "test_"
+
+_Generator = tuple[Callable[[], Any], Callable[[Any], object]]
+"""The functions that get and set the state of a random number generator."""
+
+
+class _SwappedStates:
+    """A context that exchanges the states of some generators with its own. Nesting it restores the outer states."""
+
+    def __init__(self, generators: list[_Generator], states: list[Any]) -> None:
+        self._generators = generators
+        self._states = states
+
+    def swap(self) -> None:
+        for index, (get_state, set_state) in enumerate(self._generators):
+            state = get_state()
+            set_state(self._states[index])
+            self._states[index] = state
+
+    def __enter__(self) -> None:
+        self.swap()
+
+    def __exit__(self, *_: object) -> None:
+        self.swap()
+
+
+class OwnRandomNumbers(_SwappedStates):
+    """A context in which the global generators of Python, NumPy and PyTorch have states of this worker's own.
+
+    Otherwise dropout would advance the script's generators by a different amount on each machine, and the machines
+    would shuffle the next epoch differently.
+
+    Args:
+        seed: A number below 2³² that differs between workers.
+        device: The model's device. If it is a GPU, the generators of the GPUs are included.
+
+    Attributes:
+        of_pytorch: A faster context for PyTorch's generators only.
+    """
+
+    def __init__(self, seed: int, device: torch.device) -> None:
+        numpy_generator = type(np.random.get_bit_generator())(seed)  # type: ignore[attr-defined]
+        super().__init__(
+            [
+                (random.getstate, random.setstate),
+                (functools.partial(np.random.get_state, legacy=False), np.random.set_state),
+            ],
+            [random.Random(seed).getstate(), np.random.RandomState(numpy_generator).get_state(legacy=False)],
+        )
+        generators = [torch.default_generator, *(torch.cuda.default_generators if device.type == "cuda" else ())]
+        self.of_pytorch = _SwappedStates(
+            [(generator.get_state, generator.set_state) for generator in generators],
+            [torch.Generator(generator.device).manual_seed(seed).get_state() for generator in generators],
+        )
+
+    def swap(self) -> None:
+        super().swap()
+        self.of_pytorch.swap()
+
+
+class _Attribute(NamedTuple):
+    """The value of an attribute at one moment: a number, or the arrays in it with their version counters."""
+
+    owner: type
+    number: float | None
+    arrays: list[Any]
+    versions: list[int]
+
+    def equals(self, other: _Attribute) -> bool:
+        is_same = len(self.arrays) == len(other.arrays) and all(map(operator.is_, self.arrays, other.arrays))
+        return is_same and (self.number, self.versions) == (other.number, other.versions)
+
+
+def _iter_arrays(value: object, depth: int = 0) -> Iterator[Any]:
+    """Yield the tensors and NumPy arrays in `value`, other than parameters."""
+    items: Iterable[object] = ()
+    if type(value) in weakref.ProxyTypes or isinstance(value, nn.Parameter):
+        return
+    if isinstance(value, Tensor | np.ndarray):
+        yield value
+    elif isinstance(value, list | tuple | deque):
+        items = reversed(value)
+    elif isinstance(value, dict):
+        items = value.values()
+    elif not isinstance(value, nn.Module | type | ModuleType | FunctionType):
+        items = getattr(value, "__dict__", {}).values()
+    if depth < MAX_SEARCH_DEPTH:
+        for item in list(islice(items, MAX_SEARCHED_ITEMS)):
+            yield from _iter_arrays(item, depth + 1)
+
+
+def _hook_variables(hook: Any) -> Mapping[str, object]:
+    """Return the variables in which a forward hook could store an activation."""
+    if isinstance(hook, functools.partial):
+        return {**_hook_variables(hook.func), "arguments": hook.args, **hook.keywords}
+    if isinstance(hook, FunctionType):
+        with suppress(ValueError):  # A variable of the closure is not assigned yet.
+            variables = inspect.getclosurevars(hook)
+            return {**variables.globals, **variables.nonlocals}
+    return getattr(getattr(hook, "__self__", hook), "__dict__", {})
+
+
+@functools.cache
+def _is_read_by(cls: type, attribute: str) -> bool:
+    """Return whether a class reads an attribute other than to increment it, or whether its source is unavailable.
+
+    Lightning's hooks and evaluation steps do not count, because they read counters for their logs.
+    """
+    for base in cls.__mro__[: cls.__mro__.index(nn.Module)]:
+        try:
+            tree = ast.parse(textwrap.dedent(inspect.getsource(base)))
+        except (OSError, TypeError, SyntaxError):
+            return True
+        methods = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef))
+        nodes = (n for method in methods if not method.name.startswith(_OTHER_METHODS) for n in ast.walk(method))
+        if any(isinstance(n, ast.Attribute) and n.attr == attribute and isinstance(n.ctx, ast.Load) for n in nodes):
+            return True
+    return False
+
+
+class ModuleState:
+    """The attributes of a module and its submodules at one moment, without parameters and normalization statistics.
+
+    Args:
+        with_buffers: Whether to include buffers, and the variables of forward hooks.
+    """
+
+    def __init__(self, module: nn.Module, *, with_buffers: bool) -> None:
+        self._attributes: dict[str, _Attribute] = {}
+        for prefix, owner in module.named_modules():
+            # Weight normalization and pruning derive `weight` from parameters such as `weight_g` in every pass.
+            ignored = _BASE_ATTRIBUTES | {name.rpartition("_")[0] for name, _ in owner._parameters.items()}
+            values = {name: value for name, value in vars(owner).items() if name not in ignored}
+            if with_buffers and not vars(owner).get("track_running_stats"):
+                values |= owner._buffers.items()
+            if with_buffers:
+                variables = (item for hook in owner._forward_hooks.values() for item in _hook_variables(hook).items())
+                kept = ((name, value) for name, value in variables if not isinstance(value, int | float))
+                values |= {f"{name} of a forward hook": value for name, value in kept if name not in ignored}
+            for name, value in values.items():
+                arrays = list(_iter_arrays(value))
+                versions = [
+                    array._version for array in arrays if isinstance(array, Tensor) and not array.is_inference()
+                ]
+                number = value if isinstance(value, int | float) and not math.isnan(value) else None
+                self._attributes[f"{prefix}.{name}".lstrip(".")] = _Attribute(type(owner), number, arrays, versions)
+
+    def changed_since(self, earlier: ModuleState) -> list[str]:
+        """Return the names of the attributes that differ in `earlier`. A counter that nothing reads does not count."""
+        changed = []
+        for name, attribute in self._attributes.items():
+            previous = earlier._attributes.get(name, _Attribute(attribute.owner, None, [], []))
+            if not attribute.equals(previous) and (
+                attribute.arrays or _is_read_by(attribute.owner, name.rpartition(".")[2])
+            ):
+                changed.append(name)
+        return changed
+
+    def is_number(self, name: str) -> bool:
+        return name in self._attributes and self._attributes[name].number is not None
+
+    def tensors_of(self, name: str) -> list[Tensor]:
+        attribute = self._attributes.get(name)
+        return [] if attribute is None else [array for array in attribute.arrays if isinstance(array, Tensor)]
+
+
+class DataFlowTracker(TorchFunctionMode):
+    """A context that follows named tensors through all PyTorch operations."""
+
+    def __init__(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        super().__init__()
+        self._sources: Any = WeakIdKeyDictionary()
+        for name, tensor in tensors:
+            self._sources[tensor] = frozenset({name})
+
+    def sources_of(self, value: object) -> frozenset[str]:
+        """Return the names of the tensors from which any tensor in `value` was computed."""
+        tensors = (leaf for leaf in pytree.tree_leaves(value) if isinstance(leaf, Tensor))
+        return frozenset().union(*(self._sources.get(tensor, ()) for tensor in tensors))
+
+    def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = function(*args, **kwargs or {})
+        if sources := self.sources_of((args, kwargs)):
+            for leaf in pytree.tree_leaves(result):
+                if isinstance(leaf, Tensor) and not isinstance(leaf, nn.Parameter):
+                    self._sources[leaf] = sources
+        return result

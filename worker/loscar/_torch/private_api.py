@@ -1,0 +1,89 @@
+"""Lists the private interfaces of PyTorch that the worker uses, and checks that the installed version has them.
+
+`loscar.join` and `loscar.attach` call `check_private_api` first. Other modules import private names from here, so that
+a PyTorch version without one of them causes that error, and not an ImportError.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import pkgutil
+from collections.abc import Callable, Iterator
+from types import CellType
+from typing import Any
+
+import torch
+
+from loscar_core.errors import ConfigError
+
+PRIVATE_NAMES = {
+    "torch._C:DisableTorchFunctionSubclass": "replayed outputs",
+    "torch._C:_current_autograd_node": "optimizers that step inside the backward pass",
+    "torch._C:_current_graph_task_id": "optimizers that step inside the backward pass",
+    "torch._C:_get_privateuse1_backend_name": "the names of devices",
+    "torch._C:_is_tracing": "batch fingerprints",
+    "torch._compile:_disable_dynamo": "hooks that torch.compile must not trace",
+    "torch.autograd:Variable._execution_engine": "optimizers that step inside the backward pass",
+    "torch.nn.modules.batchnorm:_NormBase": "the statistics of normalization layers",
+    "torch.nn:Module._call_impl": "intercepted forward passes",
+    "torch.nn:Module._compiled_call_impl": "intercepted forward passes (patched)",
+    "torch.utils._pytree:tree_map_only": "nested inputs and outputs",
+    "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__": "batch fingerprints (patched)",
+    "torch.utils.data.dataloader:_BaseDataLoaderIter._reset": "split data (patched)",
+    "torch:Tensor._version": "changes of tensors",
+}
+"""What each name is needed for. `_find_missing` also checks the attributes of instances, and `find_update_rule`."""
+
+MODULE_ATTRIBUTES = ("_buffers", "_forward_hooks", "_modules", "_non_persistent_buffers_set", "_parameters")
+LOADER_ITERATOR_ATTRIBUTES = ("_dataset", "_index_sampler", "_num_yielded")
+
+
+def find_update_rule(step: Callable[..., Any]) -> CellType | None:
+    """Return the variable through which PyTorch's hook runner calls the `step` that an optimizer's class defines.
+
+    Schedulers and Accelerate keep their own references to `step`, so replacing the attribute would not reach them. All
+    of those references lead to the function that runs the hooks, which holds the update rule in its closure.
+    """
+    hook_runner = inspect.unwrap(step, stop=lambda function: "func" in function.__code__.co_freevars)
+    cells = dict(zip(hook_runner.__code__.co_freevars, hook_runner.__closure__ or (), strict=True))
+    return cells.get("func")
+
+
+def _find_missing() -> Iterator[str]:
+    for name in PRIVATE_NAMES:
+        try:
+            pkgutil.resolve_name(name)
+        except (ImportError, AttributeError):
+            yield name.replace(":", ".")
+    yield from (f"torch.nn.Module.{name}" for name in MODULE_ATTRIBUTES if name not in vars(torch.nn.Module()))
+    # Without a generator of its own, the loader would advance the script's.
+    iterator = iter(
+        torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(1)), generator=torch.Generator())
+    )
+    yield from (f"a loader's iterator.{name}" for name in LOADER_ITERATOR_ATTRIBUTES if not hasattr(iterator, name))
+    add_hooks = getattr(torch.optim.Optimizer, "profile_hook_step", None)
+    if add_hooks is None or find_update_rule(add_hooks(lambda: None)) is None:
+        yield "the variable `func` in torch.optim.Optimizer.profile_hook_step"
+
+
+@functools.cache
+def check_private_api() -> None:
+    """Raise ConfigError if the installed PyTorch lacks a private interface that the worker needs."""
+    missing = list(_find_missing())
+    if missing:
+        raise ConfigError(
+            f"PyTorch {torch.__version__} is not supported, because it lacks {', '.join(missing)}"
+        ).with_hint("install PyTorch 2.4 to 2.14, or a newer version of LOSCAR")
+
+
+try:
+    from torch._compile import _disable_dynamo as disable_dynamo
+    from torch.nn.modules.batchnorm import _NormBase as NormBase
+    from torch.utils import _pytree as pytree
+    from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
+except ImportError:
+    check_private_api()
+    raise
+
+__all__ = ["LoaderIterator", "NormBase", "check_private_api", "disable_dynamo", "find_update_rule", "pytree"]
