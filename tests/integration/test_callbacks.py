@@ -208,7 +208,7 @@ def test_lightning_with_the_same_max_steps_as_the_run_saves_the_global_model(
     schedule = {"scheduler": scheduler, "interval": "step"}
     module.configure_optimizers = lambda: {"optimizer": scheduler.optimizer, "lr_scheduler": schedule}
     trainer = lightning_trainer(lightning, tmp_path, callback, saver, max_steps=40, enable_checkpointing=True)
-    with second_worker(server, other, other.inner, step_s=0.03):
+    with second_worker(server, other, other.inner, step_s=0.25):  # The trainer must be the first to take 40 steps.
         trainer.fit(module, DataLoader(Samples(), 4, shuffle=True))
     assert 4 <= status_of(server.address).epochs <= 5, "the other worker does not use the split data"
     assert scheduler.get_last_lr()[0] < 0.0003, "39 or 40 of the 40 steps were taken"
