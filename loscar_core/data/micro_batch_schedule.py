@@ -25,10 +25,9 @@ from loscar_core.data.micro_batches import (
     MicroBatchReport,
     StepFingerprint,
     TickRange,
-    count_ticks,
     first_tick,
 )
-from loscar_core.data.sample_ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges
+from loscar_core.data.sample_ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges, total_length
 
 MIN_COMPUTE_COST_FRACTION = 0.1
 """Lower bound of the extra time for computing a micro-batch instead of skipping it, as a fraction of the total."""
@@ -154,7 +153,7 @@ class MicroBatchScheduler:
     def counts(self) -> MicroBatchCounts:
         """The account up to the last trained micro-batch, or up to the end of the loop if a script has reached it."""
         ledger = self.ledger
-        untrained_ticks = max(self.loop_end, ledger.end) - count_ticks(ledger.done) + ledger.lost_ticks
+        untrained_ticks = max(self.loop_end, ledger.end) - total_length(ledger.done) + ledger.lost_ticks
         per_step = 1 if self._last_report is None else self._last_report.per_step
         never_trained = max(round(untrained_ticks * per_step / TICKS_PER_STEP), min(untrained_ticks, 1))
         return MicroBatchCounts(ledger.num_trained, ledger.num_repeated, never_trained)
@@ -230,7 +229,7 @@ class MicroBatchScheduler:
             position=ledger.position,
             num_trained=min(MAX_TICK, ledger.num_trained + num_new),
             num_repeated=min(MAX_TICK, ledger.num_repeated + len(trained) - num_new),
-            lost_ticks=min(MAX_TICK, ledger.lost_ticks + count_ticks(forgotten)),
+            lost_ticks=min(MAX_TICK, ledger.lost_ticks + total_length(forgotten)),
         )
 
     def _adopt_assignments(self, worker: ScheduledWorker, now: float) -> None:
@@ -256,7 +255,7 @@ class MicroBatchScheduler:
     def _assign_free_ticks(self, requester: ScheduledWorker, now: float) -> int:
         """Assign the ticks that a loop reaches within the requester's lookahead, and return its next free tick."""
         candidates = [
-            _Candidate(key, w, w.count_micro_batches(count_ticks(subtract_ranges(w.held, [(0, w.report.position)]))))
+            _Candidate(key, w, w.count_micro_batches(total_length(subtract_ranges(w.held, [(0, w.report.position)]))))
             for key, w in self.workers.items()
             if w.disconnected_s is None and w.report.lookahead_s and now - w.reported_s <= 2 * self._heartbeat_s
         ]
@@ -298,7 +297,7 @@ class MicroBatchScheduler:
             if worker.disconnected_s is None or worker.disconnected_s > now - self._heartbeat_s:
                 continue
             if worker.held:
-                released.append((worker.name, math.ceil(worker.count_micro_batches(count_ticks(worker.held)) - 0.01)))
+                released.append((worker.name, math.ceil(worker.count_micro_batches(total_length(worker.held)) - 0.01)))
                 worker.held = []
             if now - worker.disconnected_s > FORGET_WORKER_AFTER_S:
                 del self.workers[incarnation]

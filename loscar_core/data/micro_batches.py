@@ -11,12 +11,11 @@ its first tick.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from math import isfinite
 
-from loscar_core.data.sample_ranges import merge_ranges, subtract_ranges
+from loscar_core.data.sample_ranges import merge_ranges, subtract_ranges, total_length
 from loscar_core.errors import MalformedMessageError
 
 TickRange = tuple[int, int]
@@ -39,10 +38,6 @@ STRIDE_WINDOW = 16
 def first_tick(step: int, index: int, per_step: int) -> int:
     """Return the tick at which micro-batch `index` of a step begins, if the step has `per_step` micro-batches."""
     return step * TICKS_PER_STEP + index * TICKS_PER_STEP // per_step
-
-
-def count_ticks(ranges: Iterable[TickRange]) -> int:
-    return sum(stop - start for start, stop in ranges)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +196,7 @@ class MicroBatchCursor:
         ranges = [*self._recent, *islice(self.upcoming, STRIDE_WINDOW)]
         if len(ranges) < 2:
             return 1.0
-        return max(1.0, (ranges[-1][0] - ranges[0][0]) / count_ticks(ranges[:-1]))
+        return max(1.0, (ranges[-1][0] - ranges[0][0]) / total_length(ranges[:-1]))
 
     def make_report(self, per_step: int) -> MicroBatchReport:
         """Return a report with the loop's position and its work, to which the caller adds the remaining fields."""

@@ -21,6 +21,7 @@ from loscar_core.data.sample_ranges import (
     SampleRange,
     merge_ranges,
     subtract_ranges,
+    total_length,
 )
 from loscar_core.units import ceil_div
 
@@ -47,7 +48,7 @@ class _SampleQueue:
 
     @property
     def size(self) -> int:
-        return sum(stop - start for start, stop in self.ranges)
+        return total_length(self.ranges)
 
     def pop(self, max_samples: int, epoch_length: int) -> SampleRange:
         """Remove and return up to `max_samples` consecutive samples of one epoch from the front."""

@@ -19,6 +19,7 @@ from loscar_core.data.sample_ranges import (
     SampleRange,
     merge_ranges,
     subtract_ranges,
+    total_length,
 )
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError
 
@@ -122,7 +123,7 @@ class DatasetState:
     def epochs(self) -> float:
         """Number of trained samples, in units of epochs."""
         *gaps, (end, _) = self.untrained_ranges()
-        return (end - sum(stop - start for start, stop in gaps)) / self.spec.length
+        return (end - total_length(gaps)) / self.spec.length
 
 
 class DataDispatcher:

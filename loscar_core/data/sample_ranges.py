@@ -60,6 +60,10 @@ class DataAssignment:
     requested: int = 0
 
 
+def total_length(ranges: Iterable[SampleRange]) -> int:
+    return sum(stop - start for start, stop in ranges)
+
+
 def merge_ranges(ranges: Iterable[SampleRange]) -> list[SampleRange]:
     """Return the union of `ranges` as sorted ranges that neither overlap nor touch."""
     merged: list[SampleRange] = []

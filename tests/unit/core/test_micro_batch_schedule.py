@@ -19,8 +19,8 @@ from loscar_core.data.micro_batches import (
     MicroBatchAssignment,
     MicroBatchCursor,
     MicroBatchReport,
-    count_ticks,
 )
+from loscar_core.data.sample_ranges import total_length
 from loscar_core.errors import MalformedMessageError
 
 STEPS = 400
@@ -206,7 +206,7 @@ def test_joining_worker_of_unknown_speed_gets_little_although_another_looks_far_
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     request(scheduler, b"new", 0.0, compute_s=0.1, lookahead_s=0.2)
     request(scheduler, b"old", 0.0, compute_s=0.5, lookahead_s=30.0)
-    assert 4 * count_ticks(scheduler.workers[b"new"].held) / TICKS_PER_STEP <= 4
+    assert 4 * total_length(scheduler.workers[b"new"].held) / TICKS_PER_STEP <= 4
 
 
 def test_queue_is_bounded_for_a_worker_that_reports_no_duration() -> None:

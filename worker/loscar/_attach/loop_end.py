@@ -82,6 +82,7 @@ def _nodes_around(code: CodeType, line: int) -> list[ast.AST]:
     return list(_walk_scope(scopes[-1] if scopes else tree))
 
 
+@functools.lru_cache(maxsize=256)  # A loop that calls `should_compute` needs this for every micro-batch.
 def _loops_around(code: CodeType, line: int) -> list[LoopNode]:
     return [node for node in _nodes_around(code, line) if isinstance(node, LoopNode) and _contains(node, line)]
 

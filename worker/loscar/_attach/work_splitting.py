@@ -25,8 +25,8 @@ from loscar_core.data.micro_batches import (
     MicroBatchReport,
     ScriptSetting,
     StepFingerprint,
-    count_ticks,
 )
+from loscar_core.data.sample_ranges import total_length
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.units import ceil_div
 
@@ -224,7 +224,7 @@ class WorkSplitter:
             self._request_more()
             has_waited = True
             self._table.condition.wait(POLL_INTERVAL_S)
-        queued = count_ticks(self._cursor.upcoming) * self._per_step / TICKS_PER_STEP
+        queued = total_length(self._cursor.upcoming) * self._per_step / TICKS_PER_STEP
         if 2 * queued * self._compute_timer.mean_s < self._lookahead_s and 2 * queued < MAX_HELD_MICRO_BATCHES:
             self._request_more()
         if has_waited:
