@@ -163,7 +163,7 @@ class RunFinishedError(RunMismatchError):
 
 
 class ModelMismatchError(ProtocolError):
-    """The worker's model differs from the run's in a tensor's name, shape or dtype, or in its frozen weights.
+    """The worker's model differs from the run's in a tensor's name, shape or kind of dtype, or in frozen weights.
 
     The message names the first tensor that differs.
     """
@@ -172,8 +172,8 @@ class ModelMismatchError(ProtocolError):
     exit_code = 5
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "all workers must build the same model from the same pretrained weights; if frozen tensors differ on purpose, "
-        "see `extra_buffers` and `sync_frozen` of loscar.join"
+        "all workers must build the same model from the same pretrained weights, with library versions that name its "
+        "tensors alike; if frozen tensors differ on purpose, see `extra_buffers` and `sync_frozen` of loscar.join"
     )
 
 

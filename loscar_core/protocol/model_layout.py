@@ -1,9 +1,10 @@
 """The layout of a model: the names, shapes and dtypes of the tensors that form its flat vectors.
 
-A model has three groups of tensors. Parameters are the trainable tensors in registration order; their values are the
+A model has four groups of tensors. Parameters are the trainable tensors in registration order; their values are the
 coordinates that rounds select from. Buffers, such as running means, are part of every full snapshot and are averaged
 when they change. Frozen tensors are never sent. Only their fingerprints are compared, because workers with different
-frozen weights would train different models.
+frozen weights would train different models. Non-persistent buffers, which a model computes for itself, are not sent
+either, and are compared only if both workers have them.
 
 This module does not use PyTorch. The worker builds a `Layout` from its module, and the server compares layouts.
 """
@@ -75,6 +76,11 @@ class TensorSpec:
         """Number of float32 values that the tensor takes in a flat vector. A wide integer takes several."""
         return prod(self.shape) * FLOATS_PER_INTEGER_DTYPE.get(self.dtype, 1)
 
+    @property
+    def structure(self) -> tuple[str, tuple[int, ...], str]:
+        """The name, shape and dtype that all workers must share. Each may choose its floating-point precision."""
+        return self.name, self.shape, "float" if self.dtype in DTYPE_EPSILON else self.dtype
+
     def slice(self, start: int, stop: int) -> TensorSpec:
         """Return the values [start, stop) as a flat tensor, with a name like `weight[0:100 of 20x10]` if it is cut."""
         if stop - start == self.size:
@@ -92,8 +98,7 @@ class TensorSpec:
 
     def describe(self) -> str:
         """Return the name, dtype and shape as printable text, such as `fc.weight float32[10x64]`."""
-        text = f"{self.name} {self.dtype}[{'x'.join(map(str, self.shape)) or 'scalar'}]"
-        return "".join(c if c.isprintable() else "?" for c in text)
+        return _printable(f"{self.name} {self.dtype}[{'x'.join(map(str, self.shape)) or 'scalar'}]")
 
 
 class TensorOrigin(NamedTuple):
@@ -114,12 +119,15 @@ class Layout:
         frozen: Tensors that are only compared between workers.
         metadata: (key, value) of the settings that determine what the weights mean, such as `lora_alpha`. Only keys
             that both layouts have are compared, since libraries and their versions differ in what they expose.
+        non_persistent: Buffers that are not in the model's `state_dict`, such as rotary frequencies, masks and caches.
+            For the same reason, only those with the same name and shape in both layouts are compared.
     """
 
     parameters: tuple[TensorSpec, ...]
     buffers: tuple[TensorSpec, ...] = ()
     frozen: tuple[TensorSpec, ...] = ()
     metadata: tuple[tuple[str, str], ...] = ()
+    non_persistent: tuple[TensorSpec, ...] = ()
 
     def __post_init__(self) -> None:
         if self.num_parameters < 1:
@@ -144,12 +152,12 @@ class Layout:
 
     @cached_property
     def structure_hash(self) -> bytes:
-        """SHA-256 of the names, dtypes and shapes of all tensors."""
+        """SHA-256 of the `structure` of the parameters, buffers and frozen tensors."""
         digest = hashlib.sha256(b"loscar layout 2\n")
         for group, specs in (("p", self.parameters), ("s", self.buffers), ("f", self.frozen)):
             for tensor in specs:
                 # Quoted, so that no name can look like two tensors.
-                digest.update(f"{group} {tensor.name!r} {tensor.dtype!r} {tensor.shape}\n".encode())
+                digest.update(f"{group} {tensor.structure!r}\n".encode())
         return digest.digest()
 
 
@@ -171,22 +179,29 @@ def require_same_layout(ours: Layout, theirs: Layout) -> None:
         _require_same_tensors(ours, theirs)
     for expected, actual in zip(ours.frozen, theirs.frozen, strict=True):
         if not fingerprints_match(expected, actual):
-            raise ModelMismatchError(
-                f"wrong model: the frozen {actual.describe()} has other values: "
-                f"{_describe_fingerprint(actual)} in this worker, "
-                f"{_describe_fingerprint(expected)} in the run"
-            )
+            raise ModelMismatchError(f"wrong model: the frozen {_describe_difference(expected, actual)}")
     require_same_metadata(ours, theirs)
 
 
 def require_same_metadata(ours: Layout, theirs: Layout) -> None:
-    """Raise MetadataMismatchError, with the key and both values, if a setting differs between two layouts."""
-    if ours.metadata == theirs.metadata:
-        return
+    """Raise MetadataMismatchError, if a setting or a non-persistent buffer that both layouts have differs."""
     expected = dict(ours.metadata)
     for key, value in theirs.metadata:
         if expected.get(key, value) != value:
             raise MetadataMismatchError(f"wrong model: {key} is {value} in this worker, but {expected[key]} in the run")
+    run_specs = {(spec.name, spec.shape): spec for spec in ours.non_persistent}
+    for spec in theirs.non_persistent:
+        run_spec = run_specs.get((spec.name, spec.shape))
+        if run_spec is not None and not fingerprints_match(run_spec, spec):
+            raise MetadataMismatchError(
+                f"wrong model: the non-persistent buffer {_describe_difference(run_spec, spec)}; "
+                f"its key is {metadata_key(spec)}"
+            )
+
+
+def metadata_key(buffer: TensorSpec) -> str:
+    """Return the metadata key that excludes a non-persistent buffer, and those of other layers, from the comparison."""
+    return _printable(buffer.name.rpartition(".")[2])
 
 
 def _require_same_tensors(ours: Layout, theirs: Layout) -> None:
@@ -202,7 +217,7 @@ def _require_same_tensors(ours: Layout, theirs: Layout) -> None:
                 if spec.name not in other_names:
                     raise ModelMismatchError(f"wrong model: only {owner} has {spec.describe()} among its {label}")
         for expected, actual in zip(run_specs, worker_specs, strict=False):
-            if expected != actual:
+            if expected.structure != actual.structure:
                 raise ModelMismatchError(
                     f"wrong model: the run's {label} have {expected.describe()} where this worker's have "
                     f"{actual.describe()}"
@@ -210,21 +225,32 @@ def _require_same_tensors(ours: Layout, theirs: Layout) -> None:
 
 
 def fingerprints_match(first: TensorSpec, second: TensorSpec) -> bool:
-    """Return whether the fingerprints of two frozen tensors are equal up to rounding errors."""
+    """Return whether the fingerprints of two tensors are equal up to the rounding errors of the coarser dtype."""
     if not first.fingerprint or not second.fingerprint:
         return True  # Fingerprints are optional.
     norm = max(first.fingerprint[0], second.fingerprint[0])
-    epsilon = DTYPE_EPSILON.get(first.dtype)
+    epsilon = max((DTYPE_EPSILON[spec.dtype] for spec in (first, second) if spec.dtype in DTYPE_EPSILON), default=None)
     tolerance = norm * (FROZEN_INTEGER_TOLERANCE if epsilon is None else FROZEN_FLOAT_TOLERANCE + 4 * epsilon)
-    if any(abs(a - b) > tolerance for a, b in zip(first.fingerprint[:2], second.fingerprint[:2], strict=True)):
+    if any(abs(a - b) > tolerance for a, b in zip(first.fingerprint[:2], second.fingerprint[:2], strict=False)):
         return False
     if epsilon is None:
         return True
     # Fine-tuning changes all weights by similar amounts, while rounding errors are proportional to the weight. The
     # samples therefore reveal a fine-tuned model even if its norm is within the tolerance of its base model's.
     rms = norm / max(1, first.size) ** 0.5
-    samples = zip(first.fingerprint[2:], second.fingerprint[2:], strict=True)
+    samples = zip(first.fingerprint[2:], second.fingerprint[2:], strict=False)
     return all(abs(a - b) <= FROZEN_FLOAT_TOLERANCE * rms + 2 * epsilon * max(abs(a), abs(b)) for a, b in samples)
+
+
+def _printable(text: str) -> str:
+    return "".join(char if char.isprintable() else "?" for char in text)
+
+
+def _describe_difference(run_spec: TensorSpec, worker_spec: TensorSpec) -> str:
+    return (
+        f"{worker_spec.describe()} has other values: {_describe_fingerprint(worker_spec)} in this worker, "
+        f"{_describe_fingerprint(run_spec)} in the run"
+    )
 
 
 def _describe_fingerprint(spec: TensorSpec) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from loscar_core.errors import ConfigError, MalformedMessageError
 from loscar_core.protocol.model_layout import Layout, TensorSpec, tensor_offsets
@@ -75,9 +75,7 @@ class Shard:
             raise ConfigError(
                 f"a model of {full_layout.num_parameters} coordinates cannot be spread over {self.count} shards"
             )
-        return Layout(
-            tuple(pieces), full_layout.buffers if self.index == 0 else (), full_layout.frozen, full_layout.metadata
-        )
+        return replace(full_layout, parameters=tuple(pieces), buffers=full_layout.buffers if self.index == 0 else ())
 
 
 def parse_shard(text: str) -> Shard:
@@ -109,13 +107,15 @@ def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:
             continue
         if low == 0 and not filled:
             specs.append(tensor)
-        if low != filled or high - low != piece.size or not specs or specs[-1] != tensor or high > tensor.size:
+        # The shards may have their layouts from workers with different precisions.
+        continues_tensor = bool(specs) and specs[-1].structure == tensor.structure and low == filled
+        if not continues_tensor or high - low != piece.size or high > tensor.size:
             raise MalformedMessageError(
                 f"the shards do not fit together: {piece.name} comes after {filled} of its values"
             )
         filled = high if high < tensor.size else 0
     if filled:
         raise MalformedMessageError(f"the shards do not fit together: {specs[-1].name} ends after {filled} values")
-    if len({layout.frozen for layout in layouts}) != 1:
+    if len({tuple(spec.structure for spec in layout.frozen) for layout in layouts}) != 1:
         raise MalformedMessageError("the shards do not fit together: their frozen parameters differ")
-    return Layout(tuple(specs), layouts[0].buffers, layouts[0].frozen, layouts[0].metadata)
+    return replace(layouts[0], parameters=tuple(specs))

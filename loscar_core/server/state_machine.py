@@ -406,7 +406,7 @@ class ServerStateMachine(ServerState):
             return
         try:
             require_same_layout(self.layout, hello.layout)
-            if hello.layout.metadata != self.layout.metadata:  # Other members may know keys that the first did not.
+            if hello.layout != self.layout:  # Other members may have settings or buffers that the first lacked.
                 for member in self.members.workers():
                     if member.name != hello.name:
                         require_same_metadata(member.hello.layout, hello.layout)

@@ -6,7 +6,7 @@ import numpy as np
 
 from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.model_buffers import diff_buffers
+from loscar_core.protocol.model_buffers import MAX_MAGNITUDE, diff_buffers
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import indexer_size
@@ -30,7 +30,8 @@ class ContributionBuilder:
     """
 
     def __init__(self, layout: Layout, message_bytes: int, bytes_up: int = 0) -> None:
-        self.rounder = LowPrecisionRounder(layout)
+        self.rounder = LowPrecisionRounder(layout.parameters)
+        self._buffer_rounder = LowPrecisionRounder(layout.buffers)
         self.unsent_steps = UnsentSteps(layout.num_parameters)
         self.message_bytes = message_bytes
         self.bytes_up = bytes_up
@@ -56,7 +57,7 @@ class ContributionBuilder:
         try:
             record = open_round.contribute(
                 self._progress(open_round, replica, values),
-                _buffer_changes(plan, buffers, replica.buffers),
+                _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers),
                 term=term,
                 local_steps=local_steps,
                 overlap_steps=overlap_steps,
@@ -74,6 +75,14 @@ class ContributionBuilder:
         num_buckets = len(open_round.parameter_buckets)
         if any(message.values for message in record.messages if message.bucket < num_buckets):
             self.unsent_steps.on_included(open_round.plan.count, record.messages[0].total_steps)
+
+    def _without_rounding(self, buffers: Floats, replica_buffers: Floats) -> Floats:
+        """Return the model's buffers, with the global value wherever the model has merely rounded that value."""
+        if not self._buffer_rounder.is_needed:
+            return buffers
+        finite = np.where(np.abs(replica_buffers) <= MAX_MAGNITUDE, replica_buffers, np.float32(0))
+        is_rounded = (buffers == self._buffer_rounder.rounded(None, finite)) & (finite == replica_buffers)
+        return np.where(is_rounded, replica_buffers, buffers)
 
     def _progress(
         self, open_round: WorkerRound, replica: WorkerReplica, values: Floats | BFloat16Bits | None

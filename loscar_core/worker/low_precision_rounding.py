@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode
 from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within, slice_indexer
-from loscar_core.protocol.model_layout import Layout, tensor_offsets
+from loscar_core.protocol.model_layout import TensorSpec, tensor_offsets
 from loscar_core.selection.selectors import Indexer
 
 ROUNDING_BLOCK_SIZE = 1 << 17
@@ -24,9 +25,9 @@ class _LowPrecisionRange(NamedTuple):
 class LowPrecisionRounder:
     """Rounds values as the model does when it stores them, so that rounding errors do not count as progress."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, specs: Sequence[TensorSpec]) -> None:
         self._ranges: list[_LowPrecisionRange] = []
-        for spec, start in zip(layout.parameters, tensor_offsets(layout.parameters), strict=False):
+        for spec, start in zip(specs, tensor_offsets(specs), strict=False):
             if spec.dtype not in ("bfloat16", "float16"):
                 continue
             dtype = WireDtype(spec.dtype)

@@ -51,7 +51,7 @@ class MachineDependentModel(nn.Module):
         at, by = torch.arange(300.0)[:, None], torch.exp(torch.arange(0, WIDTH, 2) * -0.57)
         table = torch.cat([torch.sin(at * by), torch.cos(at * by)], 1)
         self.register_buffer("table", (table.view(torch.int32) ^ machine).view(torch.float32))
-        self.register_buffer("rotary", by * (1 + machine * 2**-23), persistent=False)
+        self.register_buffer("rotary", by * (1 + machine * 2**-23))
         self.register_buffer("mask", torch.full((5, 5), -torch.inf).triu(1))
         self.register_buffer("order", torch.randperm(WIDTH))
         self.seeds = nn.Parameter(torch.randint(0, 1 << 30, (2,)), requires_grad=False)
@@ -83,13 +83,13 @@ class Worker:
         session.step(loss=loss)
 
     def train(self, server: str, gate: threading.Event | None = None, **options: Any) -> dict[str, Tensor]:
-        """Train until the run finishes and return the final state, including non-persistent buffers."""
+        """Train until the run finishes and return the final state."""
         with loscar.join(server, self.model, name=self.name, **options) as session:
             if gate is not None:
                 gate.set()
             while not session.finished:
                 self.step(session)
-        return {**self.model.state_dict(), **dict(self.model.named_buffers())}
+        return self.model.state_dict()
 
 
 def assert_equal_states(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
@@ -162,9 +162,9 @@ def test_resumed_worker_keeps_the_tensors_that_training_changed(processes: Proce
         assert resumed.model.book.started
         resumed.step(session)
         session.close()
-    other = Worker(2)
-    with pytest.raises(ModelMismatchError, match=r"frozen base float32\[16x16\] has other values"):
-        loscar.join(server.address, other.model, state_dict=state)
+    fresh = Worker(2)
+    loscar.join(server.address, fresh.model, state_dict=state).close()
+    assert torch.allclose(fresh.model.base, model["base"]), "the state restores a synchronized tensor"
 
 
 def test_different_base_model_is_rejected_with_the_tensor_name(processes: Processes) -> None:

@@ -27,7 +27,7 @@ from loscar._sync.server_group import JoinRequest, ServerGroup, make_server_grou
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.master_weights import reject_master_weights
-from loscar._torch.model_metadata import encode_metadata, model_metadata
+from loscar._torch.model_metadata import model_metadata
 from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.network_options import NetworkOptions
@@ -180,7 +180,7 @@ def join(
             training blocks during each round. None uses the server's setting.
         extra_buffers: Names of buffers and frozen parameters to average in addition to those that are detected.
         sync_frozen: If False, frozen tensors keep their local values and are not compared between workers. Use this for
-            adapters whose base model has a different precision on some machines. All workers must pass the same value.
+            adapters whose base model is quantized on only some machines. All workers must pass the same value.
         network: The token, TLS settings, timeouts and bandwidth limit of the connection.
         on_round: Called in the training thread with a `RoundRecord` after each round was merged.
         state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, index, weights and unsent
@@ -253,7 +253,7 @@ def join(
     worker_name = _reserve_default_name(servers_key) if name is None else name
     try:
         group = resolve_process_group(model, process_group)
-        settings = encode_metadata({**model_metadata(model), **(metadata or {})})
+        settings = {**model_metadata(model), **(metadata or {})}
         flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
         flat_model.shadow_weights.register_hooks()
         ranks = None if group is None else RankBroadcast(group, flat_model, network.connect_timeout_s)

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "d92c9b09346a3ba5d3d39df3ff95b9f9be51c7a261a2c7e8a6fbebc744c0bfa0"
+SHA256 = "eca2c918211fa2bedf3c7890ac0267ca52347b9d45a7f7869ff518c0c631481d"

@@ -80,6 +80,7 @@ def layout_to_pb(layout: Layout) -> pb.Layout:
         buffers=convert_specs(layout.buffers),
         frozen=convert_specs(layout.frozen),
         metadata=[pb.MetadataEntry(key=key, value=value) for key, value in layout.metadata],
+        non_persistent=convert_specs(layout.non_persistent),
     )
 
 
@@ -87,15 +88,13 @@ def layout_from_pb(message: pb.Layout) -> Layout:
     def convert_specs(specs: Iterable[pb.TensorSpec]) -> tuple[TensorSpec, ...]:
         return tuple(_tensor_spec_from_pb(spec) for spec in specs)
 
-    count = len(message.parameters) + len(message.buffers) + len(message.frozen)
-    check_at_most(count, "number of tensors", MAX_TENSORS)
-    specs = (*message.parameters, *message.buffers, *message.frozen)
-    check_at_most(sum(len(spec.aliases) for spec in specs), "number of aliases", MAX_TENSORS)
+    groups = (message.parameters, message.buffers, message.frozen, message.non_persistent)
+    check_at_most(sum(map(len, groups)), "number of tensors", MAX_TENSORS)
+    check_at_most(sum(len(spec.aliases) for group in groups for spec in group), "number of aliases", MAX_TENSORS)
     check_at_most(len(message.metadata), "number of metadata entries", MAX_METADATA_ENTRIES)
     metadata = tuple((sanitize_text(entry.key), sanitize_text(entry.value)) for entry in message.metadata)
-    return Layout(
-        convert_specs(message.parameters), convert_specs(message.buffers), convert_specs(message.frozen), metadata
-    )
+    parameters, buffers, frozen, non_persistent = map(convert_specs, groups)
+    return Layout(parameters, buffers, frozen, metadata, non_persistent)
 
 
 def _tensor_spec_from_pb(spec: pb.TensorSpec) -> TensorSpec:

@@ -26,7 +26,7 @@ class Buffers(nn.Module):
         self.layer = nn.Linear(3, 4)
         self.norm = nn.BatchNorm1d(4)
         self.register_buffer("codes", torch.arange(12.0).reshape(3, 4))
-        self.register_buffer("mask", torch.full((3, 3), -math.inf).triu(1), persistent=False)
+        self.register_buffer("mask", torch.full((3, 3), -math.inf).triu(1))
         self.register_buffer("smallest", torch.tensor([torch.finfo(torch.float32).min, -0.0, 1e-45]))
         self.register_buffer("seed", torch.tensor([2**62 + 12345, -3, 0]))
         self.register_buffer("order", torch.arange(70_000, 70_005, dtype=torch.int32))
@@ -312,7 +312,7 @@ def test_buffer_that_changes_shape_after_joining_logs_a_warning(caplog: pytest.L
     """Quantization ranges get their shape in the first step. A worker that joins earlier cannot average them."""
     module = with_buffer(torch.zeros(1))
     module.register_buffer("cache", torch.zeros(1), persistent=False)
-    view = FlatModel(module)
+    view = FlatModel(module, ["cache"])
     module.edges, module.cache = torch.ones(3), torch.ones(3)
     for _ in range(2):
         assert view.read_buffers().size == view.layout.buffer_size == 2
@@ -354,7 +354,7 @@ def test_layout_mismatch_names_the_tensor() -> None:
             {"table": torch.ones(3)},
             r"table float32\[2\] where .* table float32\[3\]",
         ),
-        ({"table": torch.ones(2)}, {"table": torch.ones(2).half()}, r"table float32\[2\] where .* table float16\[2\]"),
+        ({"table": torch.ones(2)}, {"table": torch.ones(2).char()}, r"table float32\[2\] where .* table int8\[2\]"),
     ):
         with pytest.raises(ModelMismatchError, match=text):
             require_same_layout(layout(**one), layout(**other))

@@ -262,12 +262,15 @@ class Communicator:
         saved = decode_worker_state(arrays, engine.sizes)
         run_layout = saved.state.layout
         # Training may have changed frozen tensors since the run began, so compare them with their saved fingerprints.
+        # Those that are also buffers need no comparison, because the saved state overwrites them.
+        restored = {spec.name for spec in run_layout.buffers}
         frozen = tuple(
-            replace(spec, fingerprint=tuple(fingerprint))
+            replace(spec, fingerprint=() if spec.name in restored else tuple(fingerprint))
             for spec, fingerprint in zip(run_layout.frozen, frozen_fingerprints, strict=True)
         )
         require_same_layout(replace(run_layout, frozen=frozen), engine.layout)
-        engine.layout = run_layout
+        # Keep the model's own dtypes, because the state may come from a machine with another precision.
+        engine.layout = replace(engine.layout, frozen=run_layout.frozen)
         import_worker(engine, saved)
         engine.builder.unsent_steps.restart(steps)
         self.publish_status()

@@ -127,6 +127,8 @@ class RankBroadcast:
         dist.all_gather_object(layouts, flat_model.layout, self._cpu_group)
         for layout in layouts:
             require_same_layout(layouts[0], layout)
+            if layout.parameters != layouts[0].parameters:  # The ranks exchange their parameters without conversion.
+                raise ConfigError("the ranks of one worker must hold their parameters in the same dtypes")
 
     def describe_step(self) -> str:
         """Return the name of a step for `call`. After 0, 1, 2, 4, ... steps, it differs if the ranks' models do."""

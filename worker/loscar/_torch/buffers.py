@@ -3,7 +3,7 @@
 CPUs, GPUs and PyTorch versions round differently, so even a constant table that each worker computes can differ between
 workers. Buffers are therefore sent with the model, and averaged if training changes them. The protocol calls all such
 synchronized tensors *buffers*, including small frozen parameters. Tensors that are too large to send are only compared;
-see `loscar._torch.frozen_fingerprints`.
+see `loscar._torch.frozen_fingerprints`. So are non-persistent buffers, which differ between versions of a library.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def _write(group: Sequence[tuple[TensorRef, Tensor]], values: Tensor) -> None:
 
 def classify_tensors(
     module: nn.Module, extra_buffers: set[str], sizes: TransferSizes, *, sync_frozen: bool = True
-) -> tuple[list[TensorRef], list[TensorRef]]:
+) -> tuple[list[TensorRef], list[TensorRef], list[TensorRef]]:
     """Decide which untrained tensors are synchronized and which are only compared between workers.
 
     Running statistics of normalization layers and `extra_buffers` are always synchronized, and come first. Other
@@ -184,13 +184,15 @@ def classify_tensors(
         sync_frozen: If False, tensors that are not always synchronized are neither synchronized nor compared.
 
     Returns:
-        The synchronized tensors, and the tensors to compare by fingerprint. Small frozen parameters are in both lists.
+        The synchronized tensors, the tensors to compare by fingerprint, and the non-persistent buffers. Small frozen
+            parameters are in both of the first two lists.
 
     Raises:
         ConfigError: If a name in `extra_buffers` is not the name of an untrained tensor.
     """
     num_trainable = sum(p.numel() for p in module.parameters() if p.requires_grad)
     always_synced: list[TensorRef] = []
+    non_persistent: list[TensorRef] = []
     state: list[tuple[TensorRef, Tensor]] = []
     frozen: list[tuple[TensorRef, Tensor]] = []
     for owner, key, name, tensor, is_state in _iter_untrained(module):
@@ -200,12 +202,14 @@ def classify_tensors(
         if name in extra_buffers or (isinstance(owner, NormBase) and key in ("running_mean", "running_var")):
             extra_buffers = extra_buffers - {name}
             always_synced.append(ref)
+        elif key in owner._non_persistent_buffers_set:
+            non_persistent.append(ref)
         else:
             (state if is_state else frozen).append((ref, real))
     if extra_buffers:
         raise ConfigError(f"the model has no buffer {min(extra_buffers)!r} to average")
     if not sync_frozen:
-        return always_synced, []
+        return always_synced, [], []
     compared = list(frozen)
     synced = []
     for group, budget in ((state, max(sizes.memory.synced_buffer_budget, num_trainable)), (frozen, num_trainable)):
@@ -218,7 +222,7 @@ def classify_tensors(
             elif group is state:
                 compared.append((ref, tensor))
     synced.sort(key=lambda ref: ref.spec.size)
-    return always_synced + synced, [ref for ref, _ in compared]
+    return always_synced + synced, [ref for ref, _ in compared], non_persistent
 
 
 class _UntrainedTensor(NamedTuple):

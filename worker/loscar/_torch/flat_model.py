@@ -7,11 +7,12 @@ the parameters were registered. Updates and merges are computed in float32 and r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import Any
 
 import numpy as np
 import torch
@@ -32,6 +33,7 @@ from loscar._torch.indexing import (
     read_at,
     write_at,
 )
+from loscar._torch.model_metadata import encode_metadata
 from loscar._torch.module_wrappers import iter_wrapped_modules, unwrapped_name
 from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
@@ -40,7 +42,7 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
-from loscar_core.protocol.model_layout import Layout, TensorSpec
+from loscar_core.protocol.model_layout import Layout, TensorSpec, metadata_key
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
 from loscar_proto.system.memory import release_freed_memory
@@ -88,7 +90,7 @@ class FlatModel:
         extra_buffers: Names of untrained tensors that are always synchronized.
         sizes: Chunk sizes for copies and merges, and size limits for synchronized buffers.
         sync_frozen: If False, frozen and constant tensors are left alone and may differ between workers.
-        metadata: Key-value pairs that must be equal on all workers.
+        metadata: Settings that must be equal on all workers. None excludes a setting or a non-persistent buffer.
 
     Attributes:
         module: The model, without wrappers such as DDP.
@@ -112,7 +114,7 @@ class FlatModel:
         sizes: TransferSizes = TransferSizes(),
         *,
         sync_frozen: bool = True,
-        metadata: tuple[tuple[str, str], ...] = (),
+        metadata: Mapping[str, Any] | None = None,
     ) -> None:
         self._sizes = sizes
         *_, module = iter_wrapped_modules(module)
@@ -127,13 +129,18 @@ class FlatModel:
         self.total_parameters = sum(p.numel() for _, p in named)
         self._names = [name for name, _ in named]
         self.parameters = [parameter for _, parameter in named]
-        buffers, self._frozen = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
+        metadata = metadata or {}
+        excluded = {key for key, value in metadata.items() if value is None}
+        buffers, self._frozen, non_persistent = classify_tensors(
+            module, set(extra_buffers), sizes, sync_frozen=sync_frozen
+        )
         self.buffers = BufferSync(buffers)
         self.layout = Layout(
             with_aliases(module, (make_tensor_spec(unwrapped_name(module, n), p) for n, p in named)),
             with_aliases(module, (ref.spec for ref in buffers)),
             fingerprint_tensors(self._frozen),
-            metadata,
+            encode_metadata(metadata),
+            tuple(spec for spec in fingerprint_tensors(non_persistent) if metadata_key(spec) not in excluded),
         )
         self._first_coordinate = 0
         self._storage_map = _move_to_storages(self.parameters)

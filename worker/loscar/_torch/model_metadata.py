@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
@@ -22,11 +23,19 @@ MAX_LISTED_LABELS = 256
 """Up to this number each label is an entry of its own, so that an error can name the first one that differs."""
 
 _MACHINE_SPECIFIC = re.compile(
-    r"^_|^output_|^return_|drop|dtype|_version$|_token_id$|_implementation$|_path$|checkpointing|^initializer_|"
+    r"^_|^output_|^return_|drop|dtype|_version$|_token_id$|_implementation$|checkpointing|^initializer_|"
+    r"(^|_)(path|dir|file|folder|root|device)s?$|"
     r"^(architectures|auto_map|use_cache|quantization_config|problem_type|label2id|id2label|reference_compile|"
-    r"max_position_embeddings|max_length|pretraining_tp)$"
+    r"max_position_embeddings|max_length|pretraining_tp|chunk_size_feed_forward|torchscript)$"
 )
 """Fields of a Hugging Face configuration that may differ between the workers of one run."""
+
+_KERNEL_SWITCH = re.compile(
+    r"(^|_)(flash(att(n|ention))?\d?|fused|fuse_(norm|swiglu|cross|linear)|kernels|use_(\w+_)?kernel|"
+    r"triton|xformers|sdpa|liger|cuda|cudnn|mambapy|fast_path|backend|impl|compile|recompute|offload|upcast|"
+    r"(fp|bf|b?float)(16|32))(_|$)"
+)
+"""Flags and names that select how a function is computed. Numbers, such as `conv_kernels`, are compared even so."""
 
 _ARCHITECTURE = re.compile(r"(^|_)(n?heads?|act|activation|rope|causal|labels|classes|class_names)(_|$)|^lora_alpha$")
 """Fields of other configurations that are compared. These often hold a learning rate or a device as well."""
@@ -79,12 +88,28 @@ def _config_entries(prefix: str, config: Any, *, is_model_only: bool) -> Iterato
         yield from _label_entries(f"{prefix}.id2label", {int(index): label for index, label in labels.items()})
     for name, value in fields.items():
         is_compared = is_model_only or _ARCHITECTURE.search(str(name))
-        if not is_compared or _MACHINE_SPECIFIC.search(str(name)):
+        if not is_compared or _is_machine_specific(str(name), value):
             continue
         if isinstance(value, Mapping) and is_model_only:
             yield from _config_entries(f"{prefix}.{name}", value, is_model_only=True)
         elif isinstance(value, str | int | float | list | tuple):
-            yield f"{prefix}.{name}", value
+            yield _version_independent(f"{prefix}.{name}"), value
+
+
+def _is_machine_specific(name: str, value: Any) -> bool:
+    """Return whether a field of a configuration says where the model is stored or how it is computed."""
+    if _MACHINE_SPECIFIC.search(name):
+        return True
+    if isinstance(value, bool | str) and _KERNEL_SWITCH.search(name):
+        return True
+    is_path = isinstance(value, str) and re.search(r"[/\\]\w", value) is not None
+    return is_path and (re.match(r"[~./\\]|\w:", value) is not None or os.path.exists(value))
+
+
+def _version_independent(key: str) -> str:
+    """Return the key that a setting of Transformers 5 had in Transformers 4, so that both versions compare it."""
+    key = re.sub(r"\.rope_parameters\.(full_attention\.)?", ".rope_scaling.", key)
+    return key.replace(".rope_scaling.rope_theta", ".rope_theta")
 
 
 def _label_entries(name: str, labels: Mapping[int, Any]) -> list[tuple[str, Any]]:
