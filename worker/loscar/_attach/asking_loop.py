@@ -15,11 +15,12 @@ from types import CodeType, FrameType
 from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import count_samples, has_tensors
-from loscar._attach.loop import Patches, RunBackward, ScriptHistory, ScriptLoop
+from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
 from loscar._attach.loop_end import find_skipped_counter, is_in_loop_around, loop_variables
 from loscar._attach.output_replay import CallSite
 from loscar._attach.skipped_schedulers import SkippedSchedulers
 from loscar._attach.work_splitting import MicroBatch
+from loscar._torch.patches import Patches
 from loscar.session import Session
 
 log = logging.getLogger("loscar.worker")

@@ -9,12 +9,9 @@ The training thread owns these objects.
 
 from __future__ import annotations
 
-import functools
 import logging
-import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -29,7 +26,8 @@ from loscar._attach.output_replay import CallSite
 from loscar._attach.script_settings import describe_script, scheduled_steps
 from loscar._attach.side_effects import OwnRandomNumbers
 from loscar._attach.work_splitting import ASK_REMEDY, MicroBatch, WorkSplitter, cannot_split_error
-from loscar._torch.private_api import disable_dynamo, pytree
+from loscar._torch.patches import Patches
+from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 
@@ -40,44 +38,6 @@ POSITION_KEY = "loscar_position"
 
 RunBackward = Callable[[float], None]
 """Runs the script's backward call, with the loss multiplied by the given factor."""
-
-
-class Patches(ExitStack):
-    """Replaces functions in the training thread until it is closed.
-
-    Attributes:
-        thread_id: The training thread, or None to replace them in all threads.
-    """
-
-    thread_id: int | None = None
-    is_closed = False
-
-    def replace(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
-        """Make the attribute `name` of `owner` call `handler(original, ...)`."""
-        original = getattr(owner, name)
-        is_inherited = name not in getattr(owner, "__dict__", {name})
-
-        @functools.wraps(original)
-        @disable_dynamo(recursive=False)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if self.is_closed or self.thread_id not in (None, threading.get_ident()):
-                return original(*args, **kwargs)
-            return handler(original, *args, **kwargs)
-
-        setattr(owner, name, wrapper)
-
-        @self.callback
-        def restore() -> None:
-            if getattr(owner, name) is not wrapper:  # A later patch calls this one.
-                return
-            if is_inherited:
-                delattr(owner, name)
-            else:
-                setattr(owner, name, original)
-
-    def close(self) -> None:
-        self.is_closed = True
-        super().close()
 
 
 @dataclass(slots=True)

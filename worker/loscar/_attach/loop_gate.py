@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from loscar._attach.asking_loop import AskingLoop
-from loscar._attach.loop import Loop, Patches, ScriptHistory, scale_losses
+from loscar._attach.loop import Loop, ScriptHistory, scale_losses
 from loscar._attach.loop_end import current_stack
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.output_replay import CallSite, call_site
@@ -25,6 +25,7 @@ from loscar._attach.replayed_loop import ReplayedLoop
 from loscar._attach.trainer_loops import find_trainer_loop
 from loscar._attach.work_splitting import cannot_split_error
 from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
+from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session

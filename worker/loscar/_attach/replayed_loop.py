@@ -16,9 +16,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import count_samples, has_tensors
-from loscar._attach.loop import Patches, RunBackward, ScriptHistory, ScriptLoop
+from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
 from loscar._attach.output_replay import CallSite, OutputReplay
 from loscar._attach.work_splitting import ASK_REMEDY, MicroBatch
+from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 from loscar.session import Session
 

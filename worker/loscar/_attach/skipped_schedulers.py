@@ -14,8 +14,8 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from loscar._attach.loop import Patches
 from loscar._attach.model_discovery import subclasses_of
+from loscar._torch.patches import Patches
 
 MAX_EXCESS_MISSES = 3
 """A gradient scaler's overflows make a loop omit some steps of its scheduler, especially at the start."""

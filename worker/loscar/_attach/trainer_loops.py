@@ -19,10 +19,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import count_samples
-from loscar._attach.loop import Loop, Patches, RunBackward, ScriptHistory
+from loscar._attach.loop import Loop, RunBackward, ScriptHistory
 from loscar._attach.output_replay import CallSite
 from loscar._attach.side_effects import DataFlowTracker, ModuleState
 from loscar._attach.work_splitting import MicroBatch
+from loscar._torch.patches import Patches
 from loscar.session import Session
 
 log = logging.getLogger("loscar.worker")
