@@ -190,8 +190,8 @@ class Hello:
 class Contribution:
     """One chunk of a worker's update for a round.
 
-    The four step counts are set only in the first chunk of bucket 0. `indices`, `base` and `total` are set only in
-    top-k rounds.
+    The counts of steps and samples are set only in the first chunk of bucket 0. `indices`, `base` and `total` are set
+    only in top-k rounds.
 
     Attributes:
         term: Term of the server that the chunk is meant for. A server ignores chunks of earlier terms.
@@ -207,6 +207,7 @@ class Contribution:
         total: Number of values in all chunks of the bucket.
         total_steps: The worker's step count when it copied the values.
         update_steps: Steps that the update contains, that is, since a round last included these coordinates.
+        samples_per_step: Samples or tokens in one of the worker's recent steps; 0 if unknown.
     """
 
     term: int
@@ -222,6 +223,7 @@ class Contribution:
     total: int = 0
     total_steps: int = 0
     update_steps: int = 0
+    samples_per_step: int = 0
 
 
 @dataclass(frozen=True, slots=True)

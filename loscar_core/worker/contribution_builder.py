@@ -47,6 +47,7 @@ class ContributionBuilder:
         local_steps: int,
         overlap_steps: int,
         total_steps: int,
+        samples_per_step: int,
     ) -> ContributionRecord:
         """Encode the local model minus the replica. `WorkerStateMachine.make_contribution` describes the arguments.
 
@@ -63,6 +64,7 @@ class ContributionBuilder:
                 overlap_steps=overlap_steps,
                 total_steps=total_steps,
                 update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
+                samples_per_step=samples_per_step,
                 message_bytes=self.message_bytes,
             )
         except NonFiniteError as error:

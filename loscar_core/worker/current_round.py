@@ -116,9 +116,10 @@ class WorkerRound:
         overlap_steps: int = 0,
         total_steps: int = 0,
         update_steps: int = 0,
+        samples_per_step: int = 0,
         message_bytes: int,
     ) -> ContributionRecord:
-        """Encode this worker's contribution and return its record. The step counts become fields of its first message.
+        """Encode this worker's contribution and return its record. The counts become fields of its first message.
 
         Args:
             delta: Local minus global model at `candidate_indexer`. A float32 array may be kept and overwritten.
@@ -146,6 +147,7 @@ class WorkerRound:
             overlap_steps=overlap_steps,
             total_steps=total_steps,
             update_steps=update_steps,
+            samples_per_step=samples_per_step,
         )
         record.messages = tuple(messages)
         record.terms = {term}

@@ -450,6 +450,7 @@ class WorkerStateMachine:
         local_steps: int,
         overlap_steps: int,
         total_steps: int = 0,
+        samples_per_step: int = 0,
     ) -> Sequence[Contribution] | None:
         """Turn captured values of the local model into this worker's contribution to the open round.
 
@@ -462,6 +463,7 @@ class WorkerStateMachine:
             local_steps: Steps from the previous merge to this capture (N).
             overlap_steps: Steps from the previous capture to the previous merge (Q).
             total_steps: Number of optimizer steps that the worker has taken.
+            samples_per_step: Samples or tokens in one of its recent steps; 0 if unknown.
 
         Returns:
             The messages to send; empty if the worker has already contributed to the round. None if the round was closed
@@ -484,6 +486,7 @@ class WorkerStateMachine:
             local_steps=local_steps,
             overlap_steps=overlap_steps,
             total_steps=total_steps,
+            samples_per_step=samples_per_step,
         )
         self.contribution_log.add(record)
         self.transfers.on_upload(record.plan.round, 0)

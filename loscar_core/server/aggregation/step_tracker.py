@@ -81,10 +81,15 @@ class WorkerStepHistory:
 
 
 class WorkerStepTracker:
-    """Recent work of all workers, by name. A new server starts empty and learns from the first contributions."""
+    """Recent work of all workers, by name. A new server starts empty and learns from the first contributions.
+
+    Attributes:
+        work_per_step: A number that is proportional to the samples in one of a worker's steps, where it is known.
+    """
 
     def __init__(self) -> None:
         self.records: dict[str, WorkerStepHistory] = {}
+        self.work_per_step: dict[str, float] = {}
         self._clock = 0.0  # At the end of the open round.
         self._round_fraction = 0.0
         self._window_start = -1.0
@@ -99,6 +104,7 @@ class WorkerStepTracker:
         self._clock += fraction
         self._round_fraction = fraction
         self.records = {name: self.records[name] for name in names if name in self.records}
+        self.work_per_step = {name: self.work_per_step[name] for name in names if name in self.work_per_step}
         shortest = min((record.sweeps_for(MIN_WINDOW_STEPS) for record in self.records.values()), default=math.inf)
         self._window_start = max(self._window_start, self._clock - max(1.0, shortest))
         fastest = max((record.steps_in_window(self._window) for record in self.records.values()), default=0.0)
@@ -140,6 +146,15 @@ class WorkerStepTracker:
         """Return the worker's optimizer steps in a recent period of equal length for all workers; None if unknown."""
         record = self.records.get(name)
         return None if record is None else record.steps_in_window(self._window)
+
+    def step_size(self, name: str) -> float:
+        """Return the work in one of the worker's steps. If it is unknown, assume the smallest that is known."""
+        return self.work_per_step.get(name) or min(self.work_per_step.values(), default=1.0)
+
+    def recent_work(self, name: str) -> float | None:
+        """Return `recent_steps` times the work in each of them; None if the steps are unknown."""
+        steps = self.recent_steps(name)
+        return None if steps is None else steps * self.step_size(name)
 
     def stale_update_discount(self, name: str) -> float:
         """Return the factor in (0, 1] by which the worker's update is reduced because it has missed rounds."""

@@ -27,17 +27,12 @@ class ContributionWeighting:
     Args:
         divergence_factor: How many times larger than usual an update must be to be discarded.
         merge_precision: Relative error with which workers merge an average.
-
-    Attributes:
-        work_per_step: By worker name, a number that is proportional to the samples in one of the worker's steps. It is
-            known only in runs that split a script's work, where a fast worker computes more micro-batches of a step.
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout, merge_precision: float) -> None:
         self.aggregation = config.aggregation_rule
         self.work = WorkerStepTracker()
         self.guard = DivergenceGuard(divergence_factor, self.work, merge_precision)
-        self.work_per_step: dict[str, float] = {}
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
         self._matrices = None if config.setting_without_outer_step else MatrixIndex(layout)
@@ -46,11 +41,10 @@ class ContributionWeighting:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names)
         self.guard.retain_workers(names)
-        self.work_per_step = {name: self.work_per_step[name] for name in names if name in self.work_per_step}
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
-        """Return each worker's fraction of the recent steps, leaving out workers whose updates are being discarded."""
-        steps = {name: self._recent_work(name) or 0.0 for name in workers if name not in self.guard.quarantined}
+        """Return each worker's fraction of the recent work, leaving out workers whose updates are being discarded."""
+        steps = {name: self.work.recent_work(name) or 0.0 for name in workers if name not in self.guard.quarantined}
         total = sum(steps.values())
         return {name: count / total for name, count in steps.items() if count}
 
@@ -118,15 +112,9 @@ class ContributionWeighting:
         sweeps = (plan.round - 1) * plan.count / self._num_parameters
         return OuterStep.after(steps, sweeps, matrices) if matrices else None
 
-    def _recent_work(self, name: str) -> float | None:
-        steps = self.work.recent_steps(name)
-        if steps is None or not self.work_per_step:
-            return steps
-        return steps * self.work_per_step.get(name, min(self.work_per_step.values()))
-
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
-        """Return each worker's recent steps as a fraction of the fastest worker's. An unknown speed counts as 1."""
-        steps = {name: self._recent_work(name) for name in workers}
+        """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""
+        steps = {name: self.work.recent_work(name) for name in workers}
         fastest = max((count for count in steps.values() if count is not None), default=0.0)
         if self.aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)

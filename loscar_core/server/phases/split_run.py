@@ -59,7 +59,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     if server.handler.aggregator is not None:
         # A worker takes only the steps in which it computes at least one micro-batch.
         work = max(shares.get(member.incarnation, 0.0), 1 / assignment.cells_per_step)
-        server.handler.aggregator.weighting.work_per_step[member.name] = work
+        server.handler.aggregator.weighting.work.work_per_step[member.name] = work
     return replace(assignment, loss=_loss_of_others(server, member, shares))
 
 

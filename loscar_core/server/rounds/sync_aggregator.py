@@ -224,6 +224,8 @@ class SyncAggregator(Aggregator):
         if message.bucket == 0 and message.offset == 0:
             member.stats.local_steps = message.local_steps
             member.stats.overlap_steps = message.overlap_steps
+            if message.samples_per_step and not self.config.split_work:
+                self.weighting.work.work_per_step[member.name] = message.samples_per_step
             self.weighting.work.on_contribution(
                 member.name,
                 member.incarnation,

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "eca2c918211fa2bedf3c7890ac0267ca52347b9d45a7f7869ff518c0c631481d"
+SHA256 = "6f5c80bf0e6299b08ba2582a7842d3ec74f93c0d2c0e94199b87943e81e9c64f"

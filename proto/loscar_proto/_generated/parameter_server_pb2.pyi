@@ -310,7 +310,7 @@ class PartialSnapshot(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ..., sparse: bool = ..., replay: bool = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps")
+    __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps", "samples_per_step")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
@@ -324,6 +324,7 @@ class Contribution(_message.Message):
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     UPDATE_STEPS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_PER_STEP_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     bucket: int
@@ -337,7 +338,8 @@ class Contribution(_message.Message):
     total: int
     total_steps: int
     update_steps: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ...) -> None: ...
+    samples_per_step: int
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint")

@@ -55,6 +55,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 total=message.total,
                 total_steps=message.total_steps,
                 update_steps=message.update_steps,
+                samples_per_step=message.samples_per_step,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case m.SnapshotChunk():
@@ -89,6 +90,7 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.total,
         message.total_steps,
         message.update_steps,
+        message.samples_per_step,
     )
 
 

@@ -302,6 +302,7 @@ class Communicator:
                 captured.local_steps,
                 captured.overlap_steps,
                 captured.total_steps,
+                captured.samples_per_step,
             )
             if messages is None:
                 on_rejected()

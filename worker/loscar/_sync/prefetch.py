@@ -227,9 +227,8 @@ class Prefetcher:
         values = None if plan in missed_plans else staged.values[plan]
         staged.values[plan] = None  # The contribution takes over the memory.
         local_steps = staged.steps - previous_steps
-        self._contribute(
-            LocalValues(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
-        )
+        captured = LocalValues(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
+        self._contribute(replace(captured, samples_per_step=staged.samples_per_step))
 
     def _request_copies(self, plan: RoundPlan) -> None:
         """Ask the training thread to copy the parameters of the open round, if still needed, and of upcoming rounds."""

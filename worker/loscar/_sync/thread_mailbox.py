@@ -58,6 +58,7 @@ class LocalValues:
         local_steps: Optimizer steps since the previous merge.
         overlap_steps: Steps between copying the previous round's values and merging its result.
         total_steps: Total number of optimizer steps taken.
+        samples_per_step: Samples or tokens in a recent step; 0 if unknown.
     """
 
     announcement: RoundOpened
@@ -66,6 +67,7 @@ class LocalValues:
     local_steps: int
     overlap_steps: int
     total_steps: int
+    samples_per_step: int = 0
 
     @property
     def host_copies(self) -> list[HostCopy]:
@@ -85,6 +87,7 @@ class StagedValues:
         overlap_steps: Steps between copying the previous round's values and merging its result.
         elapsed_s: Run time at which copying finished.
         num_step_boundaries: Number of gaps between steps over which the copying was spread.
+        samples_per_step: Samples or tokens in a recent step; 0 if unknown.
     """
 
     values: dict[RoundPlan, HostCopy | None]
@@ -94,6 +97,7 @@ class StagedValues:
     overlap_steps: int
     elapsed_s: float
     num_step_boundaries: int = 1
+    samples_per_step: int = 0
 
 
 @dataclass(frozen=True, slots=True)

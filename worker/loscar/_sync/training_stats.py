@@ -99,6 +99,7 @@ class TrainingStats:
         clock: Returns monotonic time in seconds. `time.monotonic` is too coarse: on Windows, it ticks every 16 ms.
         device: Name of the device that holds the model, or an empty string if it is unknown.
         steps: Number of optimizer steps taken.
+        samples_per_step: Samples or tokens in a recent step; 0 if unknown.
         idle_s: Seconds for which the training thread waited for a server.
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
         draining: Whether the worker has stopped training and waits for the end of the run.
@@ -110,6 +111,7 @@ class TrainingStats:
         self.clock = clock
         self.device = device
         self.steps = 0
+        self.samples_per_step = 0
         self.idle_s = 0.0
         self.overhead_s = 0.0
         self.draining = False

@@ -56,6 +56,7 @@ class ValueCapturer:
             local_steps=schedule.steps_since_merge,
             overlap_steps=schedule.last_overlap_steps,
             total_steps=self._stats.steps,
+            samples_per_step=self._stats.samples_per_step,
         )
         self._communicator.submit_values(captured)
 
@@ -101,6 +102,7 @@ class ValueCapturer:
             overlap_steps=schedule.last_overlap_steps,
             elapsed_s=self._stats.elapsed_s,
             num_step_boundaries=self._num_step_boundaries,
+            samples_per_step=self._stats.samples_per_step,
         )
         self._communicator.submit_staged_values(staged)
 
