@@ -297,6 +297,7 @@ class Member:
             message = pb.Contribution(term=self.term, round=plan.round, bucket=bucket, values=values, checksum=checksum)
             if bucket == 0:
                 message.total_steps, message.update_steps = self.steps, unsent_steps
+                message.run_steps = self.steps  # A worker that may join late would add the steps that it has missed.
             self.send(contribution=message)
 
     def on_aggregate_chunk(self, m: pb.AggregateChunk) -> None:

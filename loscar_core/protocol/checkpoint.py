@@ -28,6 +28,7 @@ class SavedState:
         pending_stop_reason: Reason of a stop request that has not ended the run yet; otherwise empty.
         lost_progress: Reason, by worker name, why a worker's last local training is missing from the final model.
         micro_batches: What has been trained, if the run splits a script's work.
+        dropped_steps: Steps that were dropped from late updates, by worker name.
 
     Raises:
         MalformedMessageError: If the sizes of the arrays do not match the layout.
@@ -46,6 +47,7 @@ class SavedState:
     pending_stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
     micro_batches: MicroBatchLedger = MicroBatchLedger()
+    dropped_steps: dict[str, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         vector, buffers, layout = self.replica.vector, self.replica.buffers, self.layout
@@ -70,7 +72,7 @@ class SavedState:
         reached = {
             "--rounds": self.replica.position.round,
             "--duration": self.elapsed_s,
-            "--max-steps": self.config.max_steps or 0,
+            "--max-steps": self.replica.steps,
             "--steps": self.micro_batches.end // TICKS_PER_STEP,
         }
         limits = {flag: limit for flag, limit in config.run_length_limits.items() if limit is not None}

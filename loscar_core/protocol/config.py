@@ -137,9 +137,11 @@ class RunConfig:
     )
     rounds: int | None = option(None, "end after this many rounds", "N", minimum=1)
     duration_s: float | None = option(
-        None, "end after this much run time", "TIME", exclusive_minimum=0, maximum=MAX_DURATION_S
+        None, "end after this much time with at least one worker", "TIME", exclusive_minimum=0, maximum=MAX_DURATION_S
     )
-    max_steps: int | None = option(None, "end when one worker has taken this many steps", "N", minimum=1)
+    max_steps: int | None = option(
+        None, "end after this many steps; steps that workers take side by side count once", "N", minimum=1
+    )
     steps: int | None = option(None, "like --split-work, with the expected number of optimizer steps", "N", minimum=1)
     split_work: bool = option(False, "divide the micro-batches of one script among the workers")
     final_round: FinalRound = option(FinalRound.DENSE, "how the run ends: dense or none", "KIND")
@@ -241,7 +243,7 @@ class RunConfig:
         Args:
             rounds: Number of committed rounds.
             elapsed_s: Run time in seconds.
-            steps: Highest number of optimizer steps of any worker.
+            steps: The run's step count.
         """
         limits = ((rounds, self.rounds), (elapsed_s, self.duration_s), (steps, self.max_steps or self.steps))
         fractions = [done / limit for done, limit in limits if limit is not None]

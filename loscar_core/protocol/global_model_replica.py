@@ -81,6 +81,7 @@ class GlobalModelReplica:
         history: Plans and digests of the latest rounds.
         members: Number of members that the last committed round was opened for.
         mutable_buffer_size: Length of the prefix of `buffers` outside of which no value ever changed; None if unknown.
+        steps: The run's step count: the length of the longest sequence of optimizer steps that the model contains.
     """
 
     vector: Floats
@@ -92,6 +93,7 @@ class GlobalModelReplica:
     history: RoundHistory = field(default_factory=RoundHistory)
     members: int = 0
     mutable_buffer_size: int | None = None
+    steps: int = 0
 
     @classmethod
     def initial(cls, vector: Floats, buffers: Floats) -> Self:
@@ -105,14 +107,24 @@ class GlobalModelReplica:
         replica = cls(
             vector, buffers, header.position, header.digest, header.term_history, table, members=header.members
         )
+        replica.steps = header.steps
         replica.history.entries.extend(header.recent_rounds)
         return replica
 
     def snapshot_header(self, config: RunConfig, elapsed_s: float, num_recent_rounds: int) -> SnapshotHeader:
         """Return the metadata that is sent along with this model, including its last `num_recent_rounds` rounds."""
         inclusion, history = self.inclusion.entries(), self.history.last(num_recent_rounds)
+        elapsed_s = max(0.0, elapsed_s)
         return SnapshotHeader(
-            self.position, self.digest, self.term_history, inclusion, history, self.members, config, max(0.0, elapsed_s)
+            self.position,
+            self.digest,
+            self.term_history,
+            inclusion,
+            history,
+            self.members,
+            config,
+            elapsed_s,
+            self.steps,
         )
 
     def copy(self, vector: Floats | None = None) -> GlobalModelReplica:
@@ -126,6 +138,7 @@ class GlobalModelReplica:
             self.inclusion.copy(),
             members=self.members,
             mutable_buffer_size=self.mutable_buffer_size,
+            steps=self.steps,
         )
         duplicate.history.entries.extend(self.history.entries)
         return duplicate

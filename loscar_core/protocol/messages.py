@@ -208,6 +208,8 @@ class Contribution:
         total_steps: The worker's step count when it copied the values.
         update_steps: Steps that the update contains, that is, since a round last included these coordinates.
         samples_per_step: Samples or tokens in one of the worker's recent steps; 0 if unknown.
+        run_steps: The run's step count once this update is included.
+        missed_steps: Steps by which the other workers have advanced the global model while this one trained alone.
     """
 
     term: int
@@ -224,6 +226,8 @@ class Contribution:
     total_steps: int = 0
     update_steps: int = 0
     samples_per_step: int = 0
+    run_steps: int = 0
+    missed_steps: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,6 +249,7 @@ class WorkerReport:
         overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
         device: Device that holds the model, for display: "cpu" or the name of a GPU. Empty if unknown.
         batch_fingerprint: A 64-bit hash of the worker's first batches, or 0 if it is unknown.
+        step_offset: The run's step count in the worker's local model, minus `steps`.
     """
 
     steps: int = 0
@@ -261,6 +266,12 @@ class WorkerReport:
     overhead_s: float = 0.0
     device: str = ""
     batch_fingerprint: int = 0
+    step_offset: int = 0
+
+    @property
+    def run_steps(self) -> int:
+        """The run's step count in the worker's local model."""
+        return max(0, self.steps + self.step_offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,6 +399,7 @@ class SnapshotHeader:
         members: Number of members of the last committed round.
         config: Configuration of the run.
         elapsed_s: Run time in seconds.
+        steps: The run's step count in the model.
     """
 
     position: Position
@@ -398,6 +410,7 @@ class SnapshotHeader:
     members: int
     config: RunConfig
     elapsed_s: float
+    steps: int = 0
 
 
 WorkerMessage = (
@@ -433,7 +446,7 @@ class Welcome:
         elapsed_s: Run time in seconds; negative before round 1 opens.
         pending_workers: Number of workers that the start of the run still waits for; 0 once it has started.
         recovering: Whether the server is still recovering its state from the workers. If so, another welcome follows.
-        steps: Highest number of optimizer steps of any worker.
+        steps: The run's step count, including the steps that the members have not sent yet.
         stop_denied: Whether the worker's join URL lacks the permission to stop the run.
     """
 
@@ -487,6 +500,7 @@ class CatchUp:
             worker's replica; 0 if none was. A straggler's update that was applied before then survives only on the
             coordinates that a round up to this one covered.
         replay: Whether the `AggregateChunk` messages of the rounds in `plans` follow, in place of values.
+        steps: The run's step count in the server's replica.
     """
 
     position: Position
@@ -502,6 +516,7 @@ class CatchUp:
     buffers: int = 0
     residual_lost_round: int = 0
     replay: bool = False
+    steps: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -573,6 +588,7 @@ class Commit:
         elapsed_ms: Run time in milliseconds.
         pause_ms: Milliseconds until workers without fixed local steps contribute to the next round.
         async_applied: The stragglers' updates that were applied since the last commit, by incarnation.
+        steps: The run's step count in the global model after the round.
     """
 
     round: int
@@ -582,6 +598,7 @@ class Commit:
     elapsed_ms: int
     pause_ms: int = 0
     async_applied: dict[bytes, InclusionEntry] = field(default_factory=dict)
+    steps: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -592,7 +609,7 @@ class HeartbeatReply:
         timestamp_ns: The heartbeat's timestamp, unchanged.
         pending_workers: Number of workers that the start or the final round still waits for. For a worker that has
             stopped training, the number of workers that still train.
-        steps: Highest number of optimizer steps of any worker.
+        steps: The run's step count, including the steps that the members have not sent yet.
         round: For a straggler, the last committed synchronous round; otherwise 0.
         data: The updated assignment for each dataset in the heartbeat.
         micro_batches: The worker's next micro-batches, if the heartbeat reported a position.

@@ -10,7 +10,7 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
 def describe_missing_final_update(name: str, reason: str) -> str:
-    return f"the final model lacks the last progress of worker {name}: {reason}"
+    return f"the final model lacks progress of worker {name}: {reason}"
 
 
 class MissingFinalUpdateTracker:

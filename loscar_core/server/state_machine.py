@@ -158,6 +158,7 @@ class ServerStateMachine(ServerState):
                 if is_finished or self.ending.stop_request is None
                 else self.ending.stop_request.reason,
                 lost_progress=dict(self.ending.lost_progress),
+                dropped_steps=dict(self.ending.dropped_steps),
                 micro_batches=self.micro_batches.ledger,
             )
 
@@ -292,7 +293,10 @@ class ServerStateMachine(ServerState):
         member.stats.record_heartbeat(heartbeat, committed_round, self.now)
         if has_new_fingerprint:
             warn_about_batches(self, member)
-        self.step_counter.on_report(member.stats.speed.steps, self.config.max_steps, self.limits.heartbeat_s, self.now)
+        if self.phase is ServerPhase.RUNNING and self.replica is not None:  # Earlier reports may precede a rollback.
+            self.step_counter.on_report(
+                member.stats.speed.steps, self.replica.steps, self.config.max_steps, self.limits.heartbeat_s, self.now
+            )
         # A straggler has round numbers of its own, so it is sent the run's round separately.
         run_round = self.replica.position.round if member.straggler_aggregator and self.replica else 0
         data = tuple(
@@ -300,12 +304,11 @@ class ServerStateMachine(ServerState):
         )
         num_pending = self.handler.num_workers_awaited_by(member)
         assignment = None
-        # In other runs, such a report could bypass the rate limit of `step_counter`.
         if heartbeat.micro_batches is not None and self.config.split_work:
             assignment = on_micro_batch_report(self, member, heartbeat.micro_batches)
         self.send(
             member,
-            HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.step_counter.steps, run_round, data, assignment),
+            HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.run_steps, run_round, data, assignment),
         )
         if report.done and (reason := self.handler.find_reason_to_end()) is not None:
             self._stop(reason)
@@ -313,7 +316,7 @@ class ServerStateMachine(ServerState):
     def _on_stop_request(self, member: Member, request: StopRun) -> None:
         """Stop the run if the member may ask for that, or if it only reports an end that was decided otherwise."""
         max_steps = self.config.max_steps
-        has_reached_limit = max_steps is not None and member.stats.report.steps >= max_steps
+        has_reached_limit = max_steps is not None and member.stats.report.run_steps >= max_steps
         if member.caller.may_stop or self.ending.stop_reason is not None or has_reached_limit:
             member.stop_acked = True
             if self.ending.stop_reason is None and member.caller.address:

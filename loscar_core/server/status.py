@@ -174,7 +174,7 @@ class RunStatus:
     phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
     stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")
     lost_progress: dict[str, str] = status_field(
-        {}, "Workers whose last progress is missing from the final model, as a map from name to reason."
+        {}, "Workers with progress that the global model lacks, as a map from name to reason."
     )
     micro_batches: dict[str, int] = status_field(
         {}, "In a run that splits a script's work, the numbers `trained`, `repeated` and `never_trained` at its end."
@@ -285,7 +285,7 @@ def build_status(
     if finished:
         progress = 1.0
     elif elapsed_s >= 0:
-        progress = machine.config.progress(rounds, elapsed_s, machine.step_counter.steps)
+        progress = machine.config.progress(rounds, elapsed_s, machine.run_steps)
         if machine.micro_batches.progress is not None:
             progress = max(progress or 0.0, machine.micro_batches.progress)
     received_buckets = _count_received_buckets(open_round)
@@ -297,7 +297,7 @@ def build_status(
         end_marker=machine.config.end_marker(machine.run_id).hex(),
         phase=phase,
         stop_reason=machine.ending.stop_reason or "",
-        lost_progress=dict(machine.ending.lost_progress),
+        lost_progress=machine.ending.all_lost_progress,
         micro_batches=machine.micro_batches.counts._asdict() if finished and machine.micro_batches.ledger.done else {},
         progress=progress,
         eta_s=None if finished else estimate_remaining_s(elapsed_s, progress),
@@ -343,7 +343,7 @@ def build_status(
     )
 
 
-_REPORT_FIELDS = [spec.name for spec in fields(WorkerReport) if spec.name != "batch_fingerprint"]
+_REPORT_FIELDS = [spec.name for spec in fields(WorkerReport) if spec.name not in ("batch_fingerprint", "step_offset")]
 
 
 def _member_status(

@@ -189,6 +189,7 @@ class IncomingSnapshot:
             inclusion=table.entries(),
             recent_rounds=history[-HISTORY_ROUNDS:],
             members=commit.members,
+            steps=commit.steps,
         )
 
 

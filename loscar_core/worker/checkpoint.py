@@ -31,6 +31,7 @@ class SavedWorker:
         term_start_s: Run time in seconds at which the worker saw the first round of the current term.
         bytes_up: Payload bytes sent so far.
         bytes_down: Payload bytes received so far.
+        step_offset: The run's step count in the local model, minus the worker's own; None if it is unknown.
     """
 
     state: SavedState
@@ -41,6 +42,7 @@ class SavedWorker:
     term_start_s: float
     bytes_up: int
     bytes_down: int
+    step_offset: int | None
 
 
 def export_worker(engine: WorkerStateMachine) -> SavedWorker:
@@ -63,6 +65,7 @@ def export_worker(engine: WorkerStateMachine) -> SavedWorker:
         term_start_s=engine.progress.term_start_s,
         bytes_up=engine.builder.bytes_up,
         bytes_down=engine.bytes_down,
+        step_offset=engine.builder.run_steps.offset,
     )
 
 
@@ -92,4 +95,5 @@ def import_worker(engine: WorkerStateMachine, saved: SavedWorker) -> None:
         term_start_s=saved.term_start_s,
         bytes_up=saved.bytes_up,
         bytes_down=saved.bytes_down,
+        step_offset=saved.step_offset,
     )

@@ -16,6 +16,7 @@ from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import BFloat16Bits
 from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.replica import WorkerReplica
+from loscar_core.worker.run_steps import RunSteps, to_run_steps
 from loscar_core.worker.unsent_steps import UnsentSteps
 
 
@@ -25,6 +26,7 @@ class ContributionBuilder:
     Attributes:
         rounder: Rounds values of the global model to the precision of the model's tensors.
         unsent_steps: Counts the optimizer steps that a contribution contains.
+        run_steps: Places the worker's steps in the run's step count.
         message_bytes: Approximate size of one message, which the connection adapts to its bandwidth.
         bytes_up: Payload bytes of all contributions, including those from before the worker was resumed.
     """
@@ -33,6 +35,7 @@ class ContributionBuilder:
         self.rounder = LowPrecisionRounder(layout.parameters)
         self._buffer_rounder = LowPrecisionRounder(layout.buffers)
         self.unsent_steps = UnsentSteps(layout.num_parameters)
+        self.run_steps = RunSteps()
         self.message_bytes = message_bytes
         self.bytes_up = bytes_up
 
@@ -55,6 +58,7 @@ class ContributionBuilder:
             NonFiniteError: If the local model contains NaN or infinity.
         """
         plan = open_round.plan
+        sent_steps = total_steps - self.unsent_steps.steps_left_after(plan.count, total_steps)
         try:
             record = open_round.contribute(
                 self._progress(open_round, replica, values),
@@ -65,6 +69,8 @@ class ContributionBuilder:
                 total_steps=total_steps,
                 update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
                 samples_per_step=samples_per_step,
+                run_steps=0 if values is None else to_run_steps(sent_steps, self.run_steps.offset),
+                missed_steps=self.run_steps.missed,
                 message_bytes=self.message_bytes,
             )
         except NonFiniteError as error:
@@ -72,11 +78,13 @@ class ContributionBuilder:
         self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)
         return record
 
-    def on_contribution_included(self, record: ContributionRecord, open_round: WorkerRound) -> None:
+    def on_contribution_included(self, record: ContributionRecord, open_round: WorkerRound, model_steps: int) -> None:
         """Count the optimizer steps of an included contribution as sent, unless it had no parameter values."""
-        num_buckets = len(open_round.parameter_buckets)
-        if any(message.values for message in record.messages if message.bucket < num_buckets):
-            self.unsent_steps.on_included(open_round.plan.count, record.messages[0].total_steps)
+        num_buckets, total_steps = len(open_round.parameter_buckets), record.messages[0].total_steps
+        has_values = any(message.values for message in record.messages if message.bucket < num_buckets)
+        self.run_steps.on_included(model_steps, total_steps if has_values else None)
+        if has_values:
+            self.unsent_steps.on_included(open_round.plan.count, total_steps)
 
     def _without_rounding(self, buffers: Floats, replica_buffers: Floats) -> Floats:
         """Return the model's buffers, with the global value wherever the model has merely rounded that value."""

@@ -117,6 +117,8 @@ class WorkerRound:
         total_steps: int = 0,
         update_steps: int = 0,
         samples_per_step: int = 0,
+        run_steps: int = 0,
+        missed_steps: int = 0,
         message_bytes: int,
     ) -> ContributionRecord:
         """Encode this worker's contribution and return its record. The counts become fields of its first message.
@@ -148,6 +150,8 @@ class WorkerRound:
             total_steps=total_steps,
             update_steps=update_steps,
             samples_per_step=samples_per_step,
+            run_steps=run_steps,
+            missed_steps=missed_steps,
         )
         record.messages = tuple(messages)
         record.terms = {term}

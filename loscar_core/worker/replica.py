@@ -230,6 +230,7 @@ class WorkerReplica(GlobalModelReplica):
         is_async = plan.kind.is_async
         self.inclusion.record_async({} if is_async else commit.async_applied)
         self.commit(term, plan, indexer, after, buffers, digest, open_round.included, self.roster, commit.members)
+        self.steps = commit.steps
         self.inclusion.record_async(commit.async_applied if is_async else {})
         return before, after
 
@@ -286,6 +287,7 @@ class WorkerReplica(GlobalModelReplica):
         self.term_history = catch_up.term_history
         self.inclusion = InclusionTable(catch_up.inclusion)
         self.members = catch_up.members
+        self.steps = catch_up.steps
         self.previous_values = None
         self.history.entries.clear()
         for entry in catch_up.recent_rounds:

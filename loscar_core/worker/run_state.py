@@ -106,7 +106,7 @@ class RunProgress:
         elapsed_s: Run time in seconds at which the current round opened; negative before the run has started.
         sync_interval_s: Seconds from the opening of the current round until the workers should contribute.
         pending_workers: Number of workers that the start or the end of the run is waiting for.
-        global_steps: Largest number of optimizer steps that any worker has taken.
+        global_steps: The run's step count, including the steps that the members have not sent yet.
         global_round: Last known round of the run while this worker is a straggler, whose asynchronous rounds are
             numbered separately; otherwise 0.
     """

@@ -204,6 +204,7 @@ class WorkerStateMachine:
         term_start_s: float,
         bytes_up: int,
         bytes_down: int,
+        step_offset: int | None,
     ) -> None:
         """Load the fields of a `SavedWorker` before the first hello. Use `import_worker`, which validates them."""
         self.replica = WorkerReplica.from_replica(state.replica)
@@ -213,6 +214,7 @@ class WorkerStateMachine:
         self.run.resume(state.run_id, state.config)
         self.progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
         self.builder = ContributionBuilder(self.layout, self.builder.message_bytes, bytes_up)
+        self.builder.run_steps.offset = step_offset
 
     def send_ready_message(self) -> list[WorkerMessage]:
         """Undo `Membership.delay_ready_message`, and return the Ready message if the worker has caught up."""
@@ -265,6 +267,11 @@ class WorkerStateMachine:
 
     def make_heartbeat(self, timestamp_ns: int, report: WorkerReport) -> Heartbeat:
         return Heartbeat(timestamp_ns, self.replica.position.round, report)
+
+    def align_steps(self, own_steps: int) -> None:
+        """Relate the worker's own step count to the replica's. Call this whenever the replica may have changed."""
+        if self.run.initialized and not self.run.was_restarted:
+            self.builder.run_steps.align(self.replica.steps, own_steps)
 
     def request_stop(self, reason: str, *, relayed: bool = False) -> list[WorkerMessage]:
         """Request the end of the run, and return the messages to send now.
@@ -331,6 +338,7 @@ class WorkerStateMachine:
         self.run.detect_restart(welcome)
         if self.run.was_restarted:
             self.progress.reset_after_restart()
+            self.builder.run_steps.reset()
         self.progress.check_term(welcome)
         if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.
             raise RunMismatchError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
@@ -596,7 +604,7 @@ class WorkerStateMachine:
             record.async_applied = run_round if is_async else 0
             self.contribution_log.record_outcome(record, mask, self.progress.term)
             if mask:
-                self.builder.on_contribution_included(record, open_round)
+                self.builder.on_contribution_included(record, open_round, commit.steps)
         # If a majority contributed to this round, it has committed the previous one, which is therefore durable.
         if 2 * open_round.min_contributors > commit.members:
             sum_size = self.replica.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
@@ -654,7 +662,9 @@ class WorkerStateMachine:
                 residual_lost_round=catch_up.residual_lost_round,
                 predecessor=predecessor,
             )
-            if after.size and not any(isinstance(update, ResetUpdate) for update in corrections):
+            if any(isinstance(update, ResetUpdate) for update in corrections):
+                self.builder.run_steps.reset()
+            elif after.size:
                 min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
                 long_absence = missed_rounds > ceil_div(replica.vector.size, min_count)
                 effects.append(CatchUpUpdate(snapshot.indices, before, after, replica.buffers, long_absence))

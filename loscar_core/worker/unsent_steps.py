@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
+from loscar_core.units import ceil_div
+
 
 class _Portion(NamedTuple):
     size: int
@@ -33,6 +35,11 @@ class UnsentSteps:
             if remaining == 0:
                 break
         return max(0, total_steps - included_steps // count)
+
+    def steps_left_after(self, count: int, total_steps: int) -> int:
+        """Return the mean number of unsent steps of the whole model, once the next `count` coordinates are sent."""
+        size = self._num_parameters
+        return max(0, self.steps_in(size, total_steps) - ceil_div(self.steps_in(count, total_steps) * count, size))
 
     def restart(self, total_steps: int) -> None:
         """Treat all steps up to `total_steps` as sent."""

@@ -161,7 +161,7 @@ def test_page_warns_about_lost_progress(processes: Processes, open_url: OpenUrl)
     workers[1].signal(signal.SIGSTOP)  # The final round cannot finish before the worker is killed.
     assert processes.loscar("stop", "--server", server.address, *token_flags(TOKEN)).wait() == 0
     workers[1].signal(signal.SIGKILL)
-    playwright.expect(warning).to_contain_text("the final model lacks the last progress of worker w1")
+    playwright.expect(warning).to_contain_text("the final model lacks progress of worker w1")
     playwright.expect(warning).to_be_in_viewport()
 
 

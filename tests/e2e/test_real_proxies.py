@@ -270,7 +270,7 @@ def test_run_through_proxy_that_cuts_every_stream_loses_no_step(
         assert setting in worker.err
         assert len(worker.err.splitlines()) < 40
     print(*(worker.out + worker.err for worker in workers), server.err)
-    assert "lacks the last progress" not in server.err
+    assert "lacks progress" not in server.err
     assert server.err.count(" joined") < 20
     first, final, other = (torch.load(tmp_path / file) for file in ("w0.first", "w0", "w1"))
     assert torch.equal(final, other)

@@ -285,3 +285,45 @@ def test_retention_keeps_a_checkpoint_not_much_older_than_any_moment(num_written
     assert ages[:3] == [0, 1, 2]
     assert ages[-1] == num_written - 1
     assert max(older / newer for newer, older in pairwise(ages[2:])) < 16
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", [1, 2])
+def test_extension_and_resumed_worker_continue_the_step_count(
+    shards: int, processes: Processes, tmp_path: Path
+) -> None:
+    def start_servers(max_steps: int, *other_shards: str) -> list[Server]:
+        return [
+            processes.server(
+                *("--min-workers", "1", "--run-name", "counted", "--shard", f"{index}/{shards}", "--resume"),
+                *("--checkpoint-dir", str(tmp_path / str(index)), "--linger", "0s", "--local-steps", "1000"),
+                *(other_shards if index else ("--max-steps", str(max_steps))),
+            )
+            for index in range(shards)
+        ]
+
+    def train(session: loscar.Session, model: nn.Module, steps: int) -> None:
+        for _ in range(steps):
+            for parameter in model.parameters():
+                parameter.data += 0.01
+            session.step()
+
+    servers, model = start_servers(40), filled(0)
+    with loscar.join(";".join(server.address for server in servers), model) as session:
+        train(session, model, 40)
+    for server in servers:
+        assert server.wait() == 0
+
+    address = ";".join(server.address for server in start_servers(100, "--resume", "1000"))
+    session = loscar.join(address, model)
+    assert session.progress == 0.4
+    train(session, model, 10)
+    state = session.state_dict()
+    session.close()
+    with loscar.join(address, model, state_dict=state) as session:
+        assert session.progress == 0.5  # No round has included these ten steps yet.
+        train(session, model, 10)
+        assert session.drain(timeout_s=60)
+    session = loscar.join(address, model)
+    assert session.progress == 0.6
+    session.close()

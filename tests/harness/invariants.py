@@ -161,7 +161,7 @@ class InvariantChecker:
             )  # None if the worker joined at the very end.
             if worker.joined_round and not all(worker.engine.membership.incarnation in end for end in ends):
                 continue  # The worker joined after the final rounds had begun.
-            skipped = f"the final model lacks the last progress of worker {worker.name}: it has taken no steps"
+            skipped = f"the final model lacks progress of worker {worker.name}: it has taken no steps"
             if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
                 continue  # An idle worker has no weight, and the server logged that.
             if self.expect_all_progress and worker.finished and included is not None:

@@ -173,7 +173,7 @@ def test_overlapped_workers_end_with_the_global_model_of_all_shards(processes: P
         assert session.status.contributions["outstanding"] == 0
     assert sessions["w0"].status.idle_fraction < 0.5, "w0 waits only for the final round"
     status = [status_of(server.address) for server in servers]
-    assert status[0].stop_reason == "w0 has taken 400 steps"
+    assert status[0].stop_reason == "the run has reached 400 steps"
     assert status[1].stop_reason == "the run is over at shard 0"
     assert sum(s.num_parameters for s in status) == sessions["w0"].layout.num_parameters
 

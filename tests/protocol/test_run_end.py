@@ -21,7 +21,7 @@ from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.member import CallerIdentity
+from loscar_core.server.membership.member import CallerIdentity, MemberState
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
 
@@ -53,6 +53,39 @@ def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
     run.slow_s = 1.0
     run.run_until_finished()
     assert included_steps(run).mean() > 0.9 * steps
+    assert not run.machine.ending.lost_progress
+
+
+@pytest.mark.parametrize("download_s", [50, 70])
+def test_final_round_waits_for_a_returning_straggler_whose_download_is_cut(download_s: int) -> None:
+    """The recovery timeout of 60 s counts from the cut, and not from the start of the download."""
+    run = SlowLink(workers=2, wire_dtype=WireDtype.FLOAT32)
+    fast, slow = run.workers
+    run.run_until_straggler()
+    assert slow.stream is not None
+    while run.member(slow).state is MemberState.STRAGGLER:  # Its link has recovered.
+        run.pass_time(FAST_S)
+        run.turn(fast)
+        run.train(slow)
+        run.run_io_callbacks(slow)
+        while slow.stream.up:
+            run.deliver_up(slow)
+        while slow.stream.down and run.member(slow).state is MemberState.STRAGGLER:
+            run.deliver_down(slow)
+    run.stop()
+    for _ in range(download_s):
+        run.pass_time(1)
+        run.turn(fast)
+        slow.send([slow.engine.make_heartbeat(0, WorkerReport(steps=slow.steps))])
+        run.deliver_up(slow)
+    run.cut(slow)
+    run.pass_time(1)
+    run.turn(fast)
+    run.connect(slow, was_cut=True)
+    run.run_until_finished()
+    assert (
+        run.replica.inclusion.latest_for_worker(slow.engine.membership.incarnation).round == run.replica.position.round
+    )
     assert not run.machine.ending.lost_progress
 
 
@@ -105,9 +138,7 @@ def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_l
     server = server_before_final_round()
     server.contribute(1)
     server.tick(server.now + server.machine.limits.round_timeout_s)
-    text = (
-        "the final model lacks the last progress of worker w2: its contribution did not arrive within --round-timeout"
-    )
+    text = "the final model lacks progress of worker w2: its contribution did not arrive within --round-timeout"
     assert [notice.is_warning for notice in server.logged(fx.LogLine) if notice.text.startswith(text)] == [True]
     assert [message.text.startswith(text) for message in server.received(2, LogMessage)] == [True]
     assert not server.received(1, LogMessage)

@@ -546,3 +546,11 @@ def test_shutdown_commits_nothing_and_sends_goodbyes() -> None:
         assert goodbye.reason is LeaveReason.SERVER_STOPPED
     server.hello(4)
     assert isinstance(server.error(4), RoundMismatchError)
+
+
+def test_duration_excludes_the_silence_before_the_last_lease_expires() -> None:
+    server = ScriptedServer(config={"duration_s": 100.0}, limits={"worker_timeout_s": 15.0}).start(1)
+    before_s = server.machine.handler.elapsed_s(server.now)
+    server.send(1, Heartbeat(0, 0))
+    server.tick(server.now + 15)
+    assert server.machine.handler.elapsed_s(server.now + 1000) == before_s

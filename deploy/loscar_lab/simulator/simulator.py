@@ -199,7 +199,7 @@ class Simulation:
                     self._result.started_s = self._events.now - elapsed_s
                 case fx.RunFinished(reason):
                     self._result.stop_reason = reason
-                    self._result.lost_progress = self._server.ending.lost_progress
+                    self._result.lost_progress = self._server.ending.all_lost_progress
                 case _:
                     pass
         self._all_reduce.poll()  # An all-reduce may have been waiting for a worker that just left.

@@ -51,11 +51,11 @@ class SimulatedSync(ServerGroup):
                 send(message)
 
         self.engine = engine
+        stats = TrainingStats(clock)
         self.communicator = Communicator(
-            engine, flat_model, send_all, call_soon, call_later, clock=clock, observer=hooks.observer
+            engine, flat_model, send_all, call_soon, call_later, stats, observer=hooks.observer
         )
         self.mailbox = self.communicator.mailbox
-        stats = TrainingStats(clock)
         super().__init__(flat_model, [ModelSync(flat_model, self.communicator, stats, hooks)], stats)
         self.has_joined = False
         self._overrides = overrides

@@ -258,6 +258,7 @@ class RoundAccumulator:
             keeps_encoded = wire_dtype.itemsize < 1 or (saves_memory and wire_dtype is not WireDtype.FLOAT32)
             self._sums.append(BucketSum(bucket, wire_dtype, keeps_encoded))
         self._num_open = len(self._sums)
+        self._run_steps: dict[int, int] = {}  # `Contribution.run_steps` by slot.
         self._interrupted_slots: set[int] = set()
         self._replica = replica
         self.residual = residual
@@ -376,6 +377,8 @@ class RoundAccumulator:
         if not 0 <= message.bucket < len(self.buckets):
             raise MalformedMessageError(f"bucket index must be below {len(self.buckets)}, got {message.bucket}")
         state = self._sums[message.bucket]
+        if message.bucket == 0 and message.offset == 0 and slot not in state.received:
+            self._run_steps[slot] = message.run_steps
         # Other buckets may come first, so only a chunk of the incomplete one shows whether the worker begins again.
         if slot in self._interrupted_slots and self._num_received(state, slot):
             self._interrupted_slots.remove(slot)
@@ -431,6 +434,11 @@ class RoundAccumulator:
         replica.commit(
             term, self.plan, self.indexer, values, buffers, digest, self.contributor_bitmaps(), roster, self.members
         )
+        first = self._sums[0]
+        assert first.weights is not None
+        for slot, scale in zip(sorted(first.received), first.weights.scales, strict=True):
+            if scale > 0:
+                replica.steps = max(replica.steps, self._run_steps[slot])
 
     def _apply_aggregate(self) -> Floats:
         """Update the residual, and return the new values at `indexer`. Those of a range are computed in place."""

@@ -74,7 +74,14 @@ class Aggregator:
         elapsed_ms = round(1000 * elapsed_s)
         async_applied, self.async_applied = self.async_applied, {}
         return Commit(
-            replica.position.round, replica.members, replica.digest, plan, elapsed_ms, self.pause_ms, async_applied
+            replica.position.round,
+            replica.members,
+            replica.digest,
+            plan,
+            elapsed_ms,
+            self.pause_ms,
+            async_applied,
+            replica.steps,
         )
 
     def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:

@@ -113,8 +113,8 @@ class WorkerSpeedEstimator:
     Attributes:
         step_s: Seconds per optimizer step, excluding waits; None if not known yet.
         overhead_s: Seconds of sync overhead in the training thread per contribution; 0 if not known yet.
-        steps: Number of optimizer steps, confirmed by two reports. All workers' learning rates may depend on it, so a
-            single wrong report must not change it.
+        steps: The run's step count on this worker, confirmed by two reports. All learning rates may depend on it, so
+            a single wrong report must not change it.
     """
 
     def __init__(self) -> None:
@@ -142,10 +142,11 @@ class WorkerSpeedEstimator:
 
     def on_report(self, report: WorkerReport, now: float) -> None:
         """Update the estimates with a heartbeat's report that arrived at `now` on the server's clock."""
-        self._unconfirmed_steps = min(self._unconfirmed_steps, report.steps)
+        self._unconfirmed_steps = min(self._unconfirmed_steps, report.run_steps)
+        self.steps = min(self.steps, report.run_steps)
         if now >= self._last_confirmation_s + STEP_CONFIRMATION_INTERVAL_S:
             self.steps = self._unconfirmed_steps
-            self._unconfirmed_steps = report.steps
+            self._unconfirmed_steps = report.run_steps
             self._last_confirmation_s = now
         previous_s = self._reports[-1].elapsed_s if self._reports else 0.0
         if report.elapsed_s > previous_s + 1e-3:

@@ -16,6 +16,7 @@ from bisect import bisect_right
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from operator import itemgetter
+from typing import NamedTuple
 
 MIN_WINDOW_STEPS = 16
 """The window contains at least this many steps of the fastest worker."""
@@ -23,7 +24,20 @@ MIN_WINDOW_STEPS = 16
 RESERVED_SWEEPS = 2.0
 """After a missed round, a worker's weight stays reserved for one sweep, and again for the sweep in which it returns."""
 
+MATCHED_WORK_EXPONENT = 3
+"""If the others did the fraction f of a late update's work meanwhile, f to this power is dropped. Dropping f itself
+gives a higher loss, because the worker has already removed the others' direction from its update on catching up."""
+
 _CLOCK, _STEPS = itemgetter(0), itemgetter(1)
+
+
+class LateUpdate(NamedTuple):
+    """An update of `steps` steps that was scaled down, because the others took `missed_steps` steps meanwhile."""
+
+    name: str
+    steps: int
+    dropped_steps: int
+    missed_steps: int
 
 
 @dataclass(slots=True)
@@ -38,6 +52,7 @@ class WorkerStepHistory:
         seen_at: Clock at its last contribution or heartbeat.
         loss: Training loss in its last heartbeat, if it reports one.
         late_scale: Factor for its updates until the clock reaches `late_until`.
+        late_steps: Steps in these updates beyond the work that the others did meanwhile. They count as recent.
     """
 
     incarnation: bytes
@@ -48,6 +63,7 @@ class WorkerStepHistory:
     seen_at: float = 0.0
     loss: float | None = None
     late_scale: float = 1.0
+    late_steps: float = 0.0
     late_until: float = 0.0
 
     @property
@@ -90,6 +106,7 @@ class WorkerStepTracker:
     def __init__(self) -> None:
         self.records: dict[str, WorkerStepHistory] = {}
         self.work_per_step: dict[str, float] = {}
+        self.late_updates: list[LateUpdate] = []  # The caller reports and removes them.
         self._clock = 0.0  # At the end of the open round.
         self._round_fraction = 0.0
         self._window_start = -1.0
@@ -111,7 +128,14 @@ class WorkerStepTracker:
         self._fastest_rate = fastest / self._window
 
     def on_contribution(
-        self, name: str, incarnation: bytes, *, total_steps: int, update_steps: int, is_straggler: bool
+        self,
+        name: str,
+        incarnation: bytes,
+        *,
+        total_steps: int,
+        update_steps: int,
+        missed_steps: int,
+        is_straggler: bool,
     ) -> None:
         """Record the step counts in the first message of a contribution."""
         record = self.records.get(name)
@@ -123,10 +147,10 @@ class WorkerStepTracker:
         history = record.history
         gap = self._clock - history[-1][0]
         reserved = self._round_fraction + RESERVED_SWEEPS
-        if gap > reserved and not is_straggler:
-            # The other workers' updates had the full weight meanwhile, so most of this progress is already applied.
-            record.late_scale = reserved / gap
-            record.late_until = self._clock + 1
+        # The gap hides an absence if the worker is new to this server, or has since sent an empty contribution.
+        is_late = gap > reserved or missed_steps > reserved * self._fastest_rate + MIN_WINDOW_STEPS
+        if is_late and self._clock > reserved and update_steps and not is_straggler:
+            self._scale_late_update(name, update_steps, missed_steps)
         total_steps = max(total_steps, record.total_steps)
         if gap == 0 or (len(history) > 1 and history[-2][1] == total_steps):
             history.pop()
@@ -134,6 +158,25 @@ class WorkerStepTracker:
         del history[: max(0, bisect_right(history, self._clock - 2 * self._window, key=_CLOCK) - 1)]
         record.update_steps = update_steps
         record.observe(total_steps, self._clock)
+
+    def _scale_late_update(self, name: str, steps: int, missed_steps: int) -> None:
+        """Reduce a worker's updates for one sweep by the work that the others did during its absence.
+
+        Their updates had the full weight meanwhile, except for the reserved sweeps, so that much is already applied.
+        """
+        record = self.records[name]
+        other_steps = missed_steps + self._round_fraction * self._fastest_rate  # Including the open round.
+        applied_steps = other_steps - (self._round_fraction + RESERVED_SWEEPS) * self._fastest_rate
+        step_size = self.step_size(name)
+        other_size = max((self.step_size(other) for other in self.records if other != name), default=step_size)
+        matched_steps = min(steps, other_steps * other_size / step_size)
+        applied_fraction = applied_steps / other_steps if applied_steps > 0 else 0.0
+        dropped_fraction = applied_fraction * (matched_steps / steps) ** MATCHED_WORK_EXPONENT
+        record.late_scale = 1 - dropped_fraction
+        record.late_steps = steps - matched_steps
+        record.late_until = self._clock + 1
+        if (dropped_steps := round(dropped_fraction * steps)) > 0:
+            self.late_updates.append(LateUpdate(name, steps, dropped_steps, missed_steps))
 
     def on_heartbeat(self, name: str, total_steps: int, loss: float | None) -> None:
         """Record a heartbeat. Heartbeats show that a worker is idle, but they never affect its speed."""
@@ -145,7 +188,9 @@ class WorkerStepTracker:
     def recent_steps(self, name: str) -> float | None:
         """Return the worker's optimizer steps in a recent period of equal length for all workers; None if unknown."""
         record = self.records.get(name)
-        return None if record is None else record.steps_in_window(self._window)
+        if record is None:
+            return None
+        return max(record.steps_in_window(self._window), record.late_steps if self._clock < record.late_until else 0.0)
 
     def step_size(self, name: str) -> float:
         """Return the work in one of the worker's steps. If it is unknown, assume the smallest that is known."""
@@ -157,7 +202,7 @@ class WorkerStepTracker:
         return None if steps is None else steps * self.step_size(name)
 
     def stale_update_discount(self, name: str) -> float:
-        """Return the factor in (0, 1] by which the worker's update is reduced because it has missed rounds."""
+        """Return the factor in (0, 1] by which the worker's update is reduced because it is late."""
         record = self.records.get(name)
         return record.late_scale if record is not None and self._clock < record.late_until else 1.0
 

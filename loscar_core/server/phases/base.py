@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from loscar_core.backports import StrEnum
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
+from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import ConfigError, DivergedError, JoinUrlRevokedError, LoscarError
 from loscar_core.protocol.config import RunConfig
@@ -86,7 +87,7 @@ class ServerState:
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
         micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
-        step_counter: The largest step count that any worker has reported.
+        step_counter: The run's step count according to the members' heartbeats.
         now: Server time of the current event, in seconds.
         effects: The effects that the current event has produced so far.
     """
@@ -117,6 +118,13 @@ class ServerState:
     def replica(self) -> GlobalModelReplica | None:
         """The server's replica, or None if it has none yet."""
         return None if self.handler.aggregator is None else self.handler.aggregator.replica
+
+    @property
+    def run_steps(self) -> int:
+        """The run's step count, including the steps that the members have not sent yet."""
+        if self.config.split_work:
+            return self.micro_batches.ledger.end // TICKS_PER_STEP
+        return max(self.step_counter.steps, 0 if self.replica is None else self.replica.steps)
 
     @property
     def has_committed_model(self) -> bool:
@@ -159,7 +167,7 @@ class ServerState:
                 elapsed_s=self.handler.elapsed_s(self.now),
                 pending_workers=self.handler.num_workers_awaited_at_start,
                 recovering=self.replica is None and expects_recovery,
-                steps=self.step_counter.steps,
+                steps=self.run_steps,
                 stop_denied=not member.caller.may_stop,
             ),
         )
@@ -192,6 +200,7 @@ class ServerState:
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
         self.micro_batches.on_leave(member.incarnation, self.now, may_return=may_return)
+        self.step_counter.on_member_left(member.stats.speed.steps)
         self.handler.on_member_left(member, permanently=permanently)
 
     def future_deadlines(self, *times: float) -> list[float]:

@@ -54,8 +54,6 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
 
     assignment = scheduler.assign(member.incarnation, server.now)
     shares = scheduler.shares()
-    # The script's step can be far ahead of the number of steps that any one worker has computed.
-    server.step_counter.steps = max(server.step_counter.steps, scheduler.ledger.end // TICKS_PER_STEP)
     if server.handler.aggregator is not None:
         # A worker takes only the steps in which it computes at least one micro-batch.
         work = max(shares.get(member.incarnation, 0.0), 1 / assignment.cells_per_step)

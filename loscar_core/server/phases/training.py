@@ -53,6 +53,9 @@ SLOW_WORKER_SPEED_FRACTION = 0.15
 
 SPEED_CHECK_INTERVAL_S = 10.0
 
+MIN_LOGGED_DROP_FRACTION = 0.1
+"""Dropped steps are logged if they are this fraction of the worker's total, so that a bad link cannot flood the log."""
+
 MAX_VALUES_PER_EVENT = 1 << 18
 """Number of values after which the server stops aggregating buckets until the next tick, to answer heartbeats.
 
@@ -196,6 +199,16 @@ class Training(PhaseHandler):
         self.aggregator.on_member_left(member, self.now, permanently=permanently)
         if permanently:
             self.stragglers.remove(member)
+        if not self._has_training_worker():
+            has_timed_out = self.now >= member.last_seen_s + self.limits.worker_timeout_s
+            self.clock.stop(member.last_seen_s if has_timed_out else self.now)
+
+    def _has_training_worker(self) -> bool:
+        """Return whether a connected worker can train, as opposed to waiting for its first download of the model."""
+        return any(
+            member.is_ready or member.hello.has_model_state or member.stats.last_contribution_s > 0
+            for member in self.members.by_peer.values()
+        )
 
     def on_outbox_empty(self, member: Member) -> None:
         snapshot_fell_behind = member.replication.chunk_size and not member.is_streaming
@@ -250,6 +263,8 @@ class Training(PhaseHandler):
         if self.server.phase is ServerPhase.SYNCING:
             self._start()
         elif self.server.phase is ServerPhase.RUNNING:
+            if self._has_training_worker():
+                self.clock.start(self.now)
             self._advance_rounds()
             self.stragglers.end_overdue_stragglers(self.now)
 
@@ -265,7 +280,7 @@ class Training(PhaseHandler):
         if num_late:
             first_late = next(member.name for member in workers if not member.is_ready)
             self.server.log(f"not waiting for {first_late} any longer: {num_late} workers are not ready")
-        self.clock.started_s = self.now
+        self.clock.start(self.now)
         self.server.enter_phase(ServerPhase.RUNNING)
         for member in workers:
             member.is_contributing = True  # The first round includes every ready member.
@@ -277,7 +292,7 @@ class Training(PhaseHandler):
             if entry.async_round and entry.round == last_round
         }
         has_residual = self.aggregator.residual_lost_round < last_round
-        elapsed_s = self.clock.previous_elapsed_s
+        elapsed_s = self.elapsed_s(self.now)
         self.server.emit(fx.RunStarted(replica.position, len(workers), elapsed_s, has_residual, async_applied))
         self.aggregator.wait_for_previous_members(elapsed_s, self.now)
         self._open(plan)
@@ -434,6 +449,26 @@ class Training(PhaseHandler):
                 self.server.warn(describe_missing_final_update(name, reason))
                 self._notify_of_lost_progress(name)
 
+    def _report_dropped_steps(self) -> None:
+        """Record the steps that were dropped from late updates, and warn the server's and the workers' logs."""
+        totals, late_updates = self.server.ending.dropped_steps, self.aggregator.weighting.work.late_updates
+        while late_updates:
+            late = late_updates.pop(0)
+            if self.aggregator.weighting.aggregation is Aggregation.MEAN:
+                continue  # The plain mean takes every update in full.
+            total = totals.get(late.name, 0) + late.dropped_steps
+            if late.name in totals or len(totals) < self.limits.max_workers:
+                totals[late.name] = total
+            if late.dropped_steps < MIN_LOGGED_DROP_FRACTION * total:
+                continue
+            text = (
+                f"dropping {late.dropped_steps} of the {late.steps} steps in a late update of worker {late.name}, "
+                f"because the other workers have advanced the model by {late.missed_steps} steps meanwhile"
+            )
+            self.server.warn(text)
+            if (member := self.members.names.by_name.get(late.name)) is not None:
+                self.server.send(member, LogMessage(text))
+
     def _notify_of_lost_progress(self, name: str) -> None:
         if (member := self.members.names.by_name.get(name)) is not None:
             reason = self.server.ending.lost_progress[name]
@@ -524,6 +559,7 @@ class Training(PhaseHandler):
         slow = find_straggler(aggregator) if is_urgent or aggregator.tuner.is_due(self.now) else None
         if plan.kind is RoundKind.FINAL:
             self._lost_progress.on_final_round(accumulator)
+        self._report_dropped_steps()
         if (change := aggregator.autotune(self.now)) is not None:
             server.debug(change)
         next_plan = self._next_plan()
@@ -569,6 +605,9 @@ class Training(PhaseHandler):
         duration_s, max_rounds = server.config.duration_s, server.config.rounds
         if duration_s is not None and self.elapsed_s(self.now) >= duration_s:
             server.ending.stop("the duration is over")
+        steps = self.aggregator.replica.steps
+        if server.config.max_steps is not None and steps >= server.config.max_steps:
+            server.ending.stop(f"the run has reached {steps} steps")
         if max_rounds is not None and last_round >= max_rounds:
             server.ending.stop("all rounds are done")
         return self.aggregator.next_plan(stopping=server.ending.stop_reason is not None)
@@ -604,7 +643,7 @@ class Training(PhaseHandler):
             self._report_outcome()
         self.server.enter_phase(ServerPhase.FINISHED)
         self.aggregator.end()
-        self.clock.ended_s = self.now
+        self.clock.stop(self.now)
         self.server.emit(fx.RunFinished(reason))
         if self._has_final_round:
             self._promote_all()  # Stragglers also receive the final global model.

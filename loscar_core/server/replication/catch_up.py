@@ -101,6 +101,7 @@ def plan_catch_up(
         inclusion=state.inclusion.entries(),
         recent_rounds=state.history.last(NUM_RECENT_ROUNDS),
         members=state.members,
+        steps=state.steps,
         buffers=0 if full or replay or not plans else num_buffer_values,
         replay=replay,
     )

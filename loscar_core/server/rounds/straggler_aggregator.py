@@ -202,6 +202,7 @@ class StragglerAggregator(Aggregator):
         }
         sync.apply_async_update(accumulator.indexer, accumulator.progress, incarnation, self.async_applied[incarnation])
         accumulator.commit(term, sync.members.slots.roster)
+        sync.replica.steps = self.replica.steps = max(sync.replica.steps, self.replica.steps)
         self.replica.inclusion.record_async(self.async_applied)
         last = [entry.plan for entry in self.replica.history.last(MAX_ASYNC_FINAL_ROUNDS)]
         if accumulator.plan.kind is RoundKind.ASYNC_FINAL and covers_all_coordinates(last, self.replica.vector.size):

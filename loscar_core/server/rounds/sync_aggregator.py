@@ -231,6 +231,7 @@ class SyncAggregator(Aggregator):
                 member.incarnation,
                 total_steps=message.total_steps,
                 update_steps=message.update_steps,
+                missed_steps=message.missed_steps,
                 is_straggler=member.straggler_aggregator is not None,
             )
         if not accumulator.add(member.slot, message):
@@ -288,10 +289,10 @@ class SyncAggregator(Aggregator):
                 accumulator.drop_partial_contribution(member.slot)
             round_ = self.replica.position.round if member.straggler_aggregator else accumulator.plan.round
             self.disconnected.add(member.worker_id, member.name, round_, now)
-        if returns_at_once:
-            self.disconnected.renew(member, now)
         if permanently:
             self.disconnected.remove(member)
+        else:
+            self.disconnected.renew(member, now)
         if self.barrier is not None:
             self.barrier.release(member)
             is_needed = is_participant or member.stats.is_download_stalled

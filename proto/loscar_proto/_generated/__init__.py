@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "6f5c80bf0e6299b08ba2582a7842d3ec74f93c0d2c0e94199b87943e81e9c64f"
+SHA256 = "4b3385e2e0a557e303ac68bf5c21da86def00ca3add417a4bb0ea8e639ac0af9"

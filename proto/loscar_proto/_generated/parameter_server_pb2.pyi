@@ -310,7 +310,7 @@ class PartialSnapshot(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ..., sparse: bool = ..., replay: bool = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps", "samples_per_step")
+    __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
@@ -325,6 +325,8 @@ class Contribution(_message.Message):
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     UPDATE_STEPS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_PER_STEP_FIELD_NUMBER: _ClassVar[int]
+    RUN_STEPS_FIELD_NUMBER: _ClassVar[int]
+    MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     bucket: int
@@ -339,10 +341,12 @@ class Contribution(_message.Message):
     total_steps: int
     update_steps: int
     samples_per_step: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ...) -> None: ...
+    run_steps: int
+    missed_steps: int
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
@@ -357,6 +361,7 @@ class WorkerReport(_message.Message):
     OVERHEAD_S_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     BATCH_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    STEP_OFFSET_FIELD_NUMBER: _ClassVar[int]
     steps: int
     loss: float
     idle_s: float
@@ -371,7 +376,8 @@ class WorkerReport(_message.Message):
     overhead_s: float
     device: str
     batch_fingerprint: int
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ...) -> None: ...
+    step_offset: int
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ...) -> None: ...
 
 class DataAssignment(_message.Message):
     __slots__ = ("name", "length", "seed", "is_itemized", "low_watermark", "trained", "assigned", "requested")
@@ -532,7 +538,7 @@ class Leave(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class SnapshotHeader(_message.Message):
-    __slots__ = ("position", "digest", "term_history", "inclusion", "recent_rounds", "members", "config", "elapsed_s")
+    __slots__ = ("position", "digest", "term_history", "inclusion", "recent_rounds", "members", "config", "elapsed_s", "steps")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -541,6 +547,7 @@ class SnapshotHeader(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
     term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
@@ -549,7 +556,8 @@ class SnapshotHeader(_message.Message):
     members: int
     config: RunConfig
     elapsed_s: float
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ...) -> None: ...
+    steps: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., steps: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("run_id", "term", "slot", "config", "heartbeat_s", "lease_s", "roster", "elapsed_s", "pending_workers", "recovering", "steps", "stop_denied")
@@ -588,7 +596,7 @@ class SnapshotRequest(_message.Message):
     def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
-    __slots__ = ("position", "digest", "term_history", "base_round", "plans", "full", "inclusion", "recent_rounds", "members", "resume_offset", "buffers", "residual_lost_round", "replay")
+    __slots__ = ("position", "digest", "term_history", "base_round", "plans", "full", "inclusion", "recent_rounds", "members", "resume_offset", "buffers", "residual_lost_round", "replay", "steps")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -602,6 +610,7 @@ class CatchUp(_message.Message):
     BUFFERS_FIELD_NUMBER: _ClassVar[int]
     RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
     REPLAY_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
     term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
@@ -615,7 +624,8 @@ class CatchUp(_message.Message):
     buffers: int
     residual_lost_round: int
     replay: bool
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., full: bool = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., resume_offset: _Optional[int] = ..., buffers: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., replay: bool = ...) -> None: ...
+    steps: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., full: bool = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., resume_offset: _Optional[int] = ..., buffers: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., replay: bool = ..., steps: _Optional[int] = ...) -> None: ...
 
 class OpenRound(_message.Message):
     __slots__ = ("plan", "elapsed_s", "pause_ms", "resend_from")
@@ -664,7 +674,7 @@ class AggregateChunk(_message.Message):
     def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "async_applied")
+    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "async_applied", "steps")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
@@ -672,6 +682,7 @@ class Commit(_message.Message):
     ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
     ASYNC_APPLIED_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
     round: int
     members: int
     digest: int
@@ -679,7 +690,8 @@ class Commit(_message.Message):
     elapsed_ms: int
     pause_ms: int
     async_applied: InclusionTable
-    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., async_applied: _Optional[_Union[InclusionTable, _Mapping]] = ...) -> None: ...
+    steps: int
+    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., async_applied: _Optional[_Union[InclusionTable, _Mapping]] = ..., steps: _Optional[int] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
     __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "data", "micro_batches")
@@ -792,7 +804,7 @@ class AllReduceResult(_message.Message):
     def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -800,6 +812,13 @@ class SavedState(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class DroppedStepsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -810,6 +829,7 @@ class SavedState(_message.Message):
     LOST_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     PENDING_STOP_REASON_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    DROPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
@@ -820,10 +840,11 @@ class SavedState(_message.Message):
     lost_progress: _containers.ScalarMap[str, str]
     pending_stop_reason: str
     micro_batches: MicroBatchLedger
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ...) -> None: ...
+    dropped_steps: _containers.ScalarMap[str, int]
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
-    __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down")
+    __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down", "step_offset")
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -837,6 +858,7 @@ class SavedWorker(_message.Message):
     TERM_START_S_FIELD_NUMBER: _ClassVar[int]
     BYTES_UP_FIELD_NUMBER: _ClassVar[int]
     BYTES_DOWN_FIELD_NUMBER: _ClassVar[int]
+    STEP_OFFSET_FIELD_NUMBER: _ClassVar[int]
     format: int
     run: SavedState
     name: str
@@ -850,7 +872,8 @@ class SavedWorker(_message.Message):
     term_start_s: float
     bytes_up: int
     bytes_down: int
-    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., secret: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., unconfirmed_sums: _Optional[_Iterable[_Union[SavedUnconfirmedSum, _Mapping]]] = ..., term_start_s: _Optional[float] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ...) -> None: ...
+    step_offset: int
+    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., secret: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., unconfirmed_sums: _Optional[_Iterable[_Union[SavedUnconfirmedSum, _Mapping]]] = ..., term_start_s: _Optional[float] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., step_offset: _Optional[int] = ...) -> None: ...
 
 class SavedContribution(_message.Message):
     __slots__ = ("plan", "message_sizes", "subtracted_mask", "decided", "sent_all_progress", "terms", "outcomes", "async_applied")

@@ -318,6 +318,8 @@ CONVERTER = DataclassConverter(
             name: partial(check_at_most, description="number of values")
             for name in ("filled", "resume_offset", "buffers")
         },
+        (m.SnapshotHeader, "steps"): partial(check_at_most, description="step count"),
+        (m.CatchUp, "steps"): partial(check_at_most, description="step count"),
         (m.StopRun, "reason"): sanitize_text,
         "detail": sanitize_text,
         (ScriptSetting, "name"): sanitize_text,

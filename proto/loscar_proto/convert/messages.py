@@ -56,6 +56,8 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 total_steps=message.total_steps,
                 update_steps=message.update_steps,
                 samples_per_step=message.samples_per_step,
+                run_steps=message.run_steps,
+                missed_steps=message.missed_steps,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case m.SnapshotChunk():
@@ -91,6 +93,8 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.total_steps,
         message.update_steps,
         message.samples_per_step,
+        check_at_most(message.run_steps, "step count"),
+        message.missed_steps,
     )
 
 
@@ -132,6 +136,7 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 elapsed_ms=message.elapsed_ms,
                 pause_ms=message.pause_ms,
                 async_applied=inclusion_to_pb(message.async_applied) if message.async_applied else None,
+                steps=message.steps,
             )
             return pb.ServerMessage(commit=commit).SerializeToString()
         case _:
@@ -194,6 +199,7 @@ def _commit_from_pb(message: pb.Commit) -> m.Commit:
         check_at_most(message.elapsed_ms, "run time in ms"),
         sync_interval_from_pb(message.pause_ms),
         inclusion_from_pb(message.async_applied) if message.HasField("async_applied") else {},
+        check_at_most(message.steps, "step count"),
     )
 
 

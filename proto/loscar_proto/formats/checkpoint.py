@@ -119,6 +119,7 @@ def encode_worker_state(saved: SavedWorker) -> dict[str, NDArray[Any]]:
         term_start_s=saved.term_start_s,
         bytes_up=saved.bytes_up,
         bytes_down=saved.bytes_down,
+        step_offset=saved.step_offset,
     )
     return arrays | {"state": _to_byte_array(message.SerializeToString(deterministic=True))}
 
@@ -160,6 +161,7 @@ def decode_worker_state(arrays: NamedArrays, sizes: TransferSizes = TransferSize
         check_duration(message.term_start_s, "run time"),
         message.bytes_up,
         message.bytes_down,
+        message.step_offset if message.HasField("step_offset") else None,
     )
 
 
@@ -173,6 +175,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         residual_lost_round=saved.residual_lost_round,
         data=map(assignment_to_pb, saved.data),
         lost_progress=saved.lost_progress,
+        dropped_steps=saved.dropped_steps,
         pending_stop_reason=saved.pending_stop_reason,
         micro_batches=CONVERTER.to_pb(saved.micro_batches),
     )
@@ -193,6 +196,7 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
         data=tuple(map(assignment_from_pb, message.data)),
         pending_stop_reason=message.pending_stop_reason,
         lost_progress=dict(message.lost_progress),
+        dropped_steps=dict(message.dropped_steps),
         micro_batches=CONVERTER.from_pb(MicroBatchLedger, message.micro_batches),
     )
 

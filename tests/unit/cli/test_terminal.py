@@ -151,7 +151,7 @@ def test_notes_list_each_absent_worker_once() -> None:
     failed = DepartureStatus(name="failed", reason="failed", detail="no disk", ago_s=5.0)
     departures = replace(lost, name="back"), lost, replace(lost, ago_s=20.0), failed
     assert format_notes(replace(status_at(1, back, departures=departures), lost_progress={"w0": "it left"})) == [
-        "the final model lacks the last progress of worker w0: it left",
+        "the final model lacks progress of worker w0: it left",
         "lost left 20 s ago: the connection broke, or the process died; it may come back",
         "failed left 5 s ago: it reported an error (no disk)",
     ]

@@ -9,7 +9,6 @@ only through a locked queue (the mailbox) and the published `EngineStatus`.
 from __future__ import annotations
 
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -30,6 +29,7 @@ from loscar._sync.thread_mailbox import (
     PreparedUpdate,
     StagedValues,
 )
+from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, empty_bfloat16
@@ -83,6 +83,7 @@ class Communicator:
         send: Sends messages to the server. Called on the I/O thread.
         call_soon: Schedules a function on the I/O thread. Called by the training thread.
         call_later: Schedules a function on the I/O thread after a delay in seconds. Called on the I/O thread.
+        stats: The worker's clock and step count.
         observer: Receives every contribution before it is sent.
 
     Attributes:
@@ -98,7 +99,7 @@ class Communicator:
         send: Callable[[Iterable[WorkerMessage]], None],
         call_soon: Callable[[Callable[[], None]], None],
         call_later: Callable[[float, Callable[[], None]], object],
-        clock: Callable[[], float] = time.perf_counter,
+        stats: TrainingStats,
         observer: SyncObserver | None = None,
         condition: threading.Condition | None = None,
     ) -> None:
@@ -110,7 +111,7 @@ class Communicator:
         self._send = send
         self._call_soon = call_soon
         self._call_later = call_later
-        self._clock = clock
+        self._stats = stats
         self._observer = observer
         self._selection_by_round: dict[int, PreparedSelection] = {}  # Only of the last round that has opened.
         self._prefetcher: Prefetcher | None = None
@@ -191,6 +192,7 @@ class Communicator:
 
     def publish_status(self) -> EngineStatus:
         """Copy the engine's current state into `status`, and return it."""
+        self._engine.align_steps(self._stats.steps)
         self.status = make_status(self._engine)
         return self.status
 
@@ -326,7 +328,7 @@ class Communicator:
     def _prepare(self, effect: WorkerEffect) -> PreparedUpdate | PendingRound | InitializeModel | RunEnded | None:
         """Convert an action of the protocol state machine into work for the training thread, if there is any."""
         model = self._flat_model
-        now = self._clock()
+        now = self._stats.clock()
         match effect:
             case RoundOpened():
                 return self._prepare_round(effect)
@@ -412,7 +414,7 @@ class Communicator:
         if aggregate.plan.kind is RoundKind.FINAL:
             return Merge(new_replica, keep=0.0)
         run_status = self.progress_source.status
-        progress = run_status.run_progress(run_status.elapsed_s, run_status.global_steps) or 0.0
+        progress = run_status.run_progress(run_status.elapsed_s, self._stats.steps) or 0.0
         fraction = new_replica.size / self._flat_model.total_parameters
         method = self.method
         encoded_sent = aggregate.encoded_sent
@@ -517,6 +519,7 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         plan=engine.plan,
         elapsed_s=engine.progress.elapsed_s,
         global_steps=engine.progress.global_steps,
+        step_offset=engine.builder.run_steps.offset,
         pending_workers=engine.progress.pending_workers,
         traffic=TrafficCounters(
             engine.builder.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred

@@ -35,6 +35,7 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.shard import Shard
 from loscar_core.worker.replica import UnreadParameters
+from loscar_core.worker.run_steps import to_run_steps
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
@@ -239,11 +240,13 @@ class ServerGroup:
         for sync in self.model_syncs:
             sync.record_step()
         communicator = self.primary.communicator
-        config = communicator.status.config
-        max_steps = None if config is None else config.max_steps
-        if max_steps is not None and stats.steps >= max_steps and not self.stop_requested:
-            self.stop_requested = True
-            communicator.stop_run(f"{communicator.status.name} has taken {stats.steps} steps")
+        status = communicator.status
+        max_steps = None if status.config is None else status.config.max_steps
+        run_steps = to_run_steps(stats.steps, status.step_offset)
+        has_reached_limit = max_steps is not None and run_steps >= max_steps
+        if has_reached_limit and not self.stop_requested:
+            communicator.stop_run(f"the run has reached {run_steps} steps")
+        self.stop_requested = has_reached_limit  # A rollback withdraws the request.
 
     def advance(self) -> tuple[TrainingAction, MailboxVersions]:
         """Merge received updates and copy out parameters for open rounds, as far as is due before the next step.
@@ -377,6 +380,7 @@ def make_server_group(
             connection.send,
             connection.call_soon,
             connection.call_later,
+            stats,
             observer=hooks.observer,
             condition=condition,
         )

@@ -10,6 +10,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Welcome
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position
+from loscar_core.worker.run_steps import to_run_steps
 
 
 class TrafficCounters(NamedTuple):
@@ -43,7 +44,8 @@ class EngineStatus(NamedTuple):
         last_round: Latest round of the run that the worker knows of. For a straggler, it can differ from `position`.
         plan: Describes the open round, or is None if no round is open, for example while the server is unreachable.
         elapsed_s: Run time at which the latest round opened. Negative before the run starts.
-        global_steps: Largest step count of any worker, as last reported by the server.
+        global_steps: The run's step count, as last reported by the server.
+        step_offset: The run's step count in the local model, minus the worker's own; None if it is unknown.
         pending_workers: Number of workers that the start or the end of the run still waits for.
     """
 
@@ -58,6 +60,7 @@ class EngineStatus(NamedTuple):
     plan: RoundPlan | None
     elapsed_s: float
     global_steps: int
+    step_offset: int | None
     pending_workers: int
     traffic: TrafficCounters
 
@@ -70,9 +73,14 @@ class EngineStatus(NamedTuple):
         """Whether the server has announced the end of the run. The final model may still be downloading."""
         return self.plan is not None and self.plan.kind is RoundKind.END
 
-    def run_progress(self, elapsed_s: float, steps: int) -> float | None:
-        """Return the completed fraction of the run at this run time and step count, or None if it has no set end."""
-        return None if self.config is None else self.config.progress(self.last_round, elapsed_s, steps)
+    def run_progress(self, elapsed_s: float, own_steps: int) -> float | None:
+        """Return the completed fraction of the run at this run time and worker's step count; None without a set end."""
+        config = self.config
+        if config is None:
+            return None
+        # If a script's work is split, the server counts the script's steps, to which several workers contribute.
+        steps = own_steps if config.split_work else to_run_steps(own_steps, self.step_offset)
+        return config.progress(self.last_round, elapsed_s, max(steps, self.global_steps))
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,9 @@ from torch import Tensor
 from loscar._sync.status import EngineStatus
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
+from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
+from loscar_core.worker.run_steps import to_run_steps
 
 MAX_PENDING_LOSSES = 64
 
@@ -63,19 +65,26 @@ class ProgressEstimator:
         self._clock = clock
         self._lock = threading.Lock()  # A metrics thread may read the progress too.
         self._progress: float | None = None
+        self._config: RunConfig | None = None
         self._server_elapsed_s = math.nan
         self._seen_at_s = 0.0  # Local time at which `_server_elapsed_s` was first seen.
 
     def estimate(self, steps: int) -> float | None:
-        """Return the completed fraction of the run, or None if it has no set end. It never decreases until `reset`."""
+        """Return the completed fraction of the run, or None if it has no set end.
+
+        It decreases only after `reset`, and if a new server sets other limits.
+        """
         with self._lock:
             status = self._get_status()
+            if status.config != self._config:
+                self._config = status.config
+                self._progress = None
             if status.elapsed_s != self._server_elapsed_s:
                 self._server_elapsed_s = status.elapsed_s
                 self._seen_at_s = self._clock()
             # The run's clock stops while there is no server, so do not extrapolate then.
             extrapolated_s = 0.0 if status.plan is None else self._clock() - self._seen_at_s
-            progress = status.run_progress(status.elapsed_s + extrapolated_s, max(steps, status.global_steps))
+            progress = status.run_progress(status.elapsed_s + extrapolated_s, steps)
             if progress is not None:
                 self._progress = max(self._progress or 0.0, progress)
             return self._progress
@@ -187,8 +196,9 @@ class TrainingStats:
         if collect_losses:
             self.losses.collect()
         traffic = status.traffic
+        steps = self.steps
         return WorkerReport(
-            self.steps,
+            steps,
             self.losses.mean,
             self.idle_s,
             self.elapsed_s,
@@ -201,4 +211,5 @@ class TrainingStats:
             overhead_s=self.overhead_s,
             device=self.device,
             batch_fingerprint=self.batch_fingerprint,
+            step_offset=to_run_steps(steps, status.step_offset) - steps,
         )

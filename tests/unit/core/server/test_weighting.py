@@ -22,6 +22,7 @@ class Workers(ScriptedServer):
         super().__init__(num_parameters=64, **settings)
         self.start(*range(count))
         self.total_steps = [0] * count
+        self.included_at = [0] * count  # The run's step count after each worker's last round.
 
     def play(self, *contributions: tuple[int, float] | None, buffers: tuple[float, ...] = ()) -> float:
         """Play one round, and return how far it moves the global model.
@@ -37,15 +38,20 @@ class Workers(ScriptedServer):
             if contribution is not None:
                 steps, value = contribution
                 self.total_steps[peer] += steps
-                message = self.contribution(value, total_steps=self.total_steps[peer], update_steps=steps)
+                total, missed = self.total_steps[peer], replica.steps - self.included_at[peer]
+                message = self.contribution(
+                    value, total_steps=total, update_steps=steps, run_steps=total, missed_steps=missed
+                )
                 self.send(peer, message if value else replace(message, values=b""))
                 if buffers:
                     self.send(peer, self.contribution(buffers[peer], bucket=1))
         if self.round == previous_round:
             self.tick(self.now + self.machine.limits.round_timeout_s)
         assert self.round == previous_round + 1
-        for peer in range(len(contributions)):
+        for peer, contribution in enumerate(contributions):
             self.drained(peer)
+            if contribution is not None:
+                self.included_at[peer] = replica.steps
         return float(replica.vector[0]) - before
 
 

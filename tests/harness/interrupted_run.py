@@ -1,0 +1,119 @@
+"""Simulated training runs with default settings, in which connections break and processes are replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from fleets import LINK
+
+from loscar.tasks.base import Task
+from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.config import RunConfig
+from loscar_core.server.effects import LogLine, ServerEffect
+from loscar_core.server.state_machine import ServerStateMachine
+from loscar_lab.simulator.simulator import RUN_ID, Simulation, SimulationPlan
+from loscar_lab.simulator.worker_state import SimulatedWorker
+from loscar_netem.link_spec import parse_links
+
+
+class InterruptedRun(Simulation):
+    """A run with one worker for each entry of `step_s`. All times are virtual seconds since the server's start.
+
+    Attributes:
+        log: The server's log lines.
+        steps: Steps taken by all processes of each worker.
+        checkpoint: The state that `save` has recorded.
+    """
+
+    def __init__(self, task: Task, step_s: Sequence[float], config: RunConfig, link: str = LINK, **plan: Any) -> None:
+        count = len(step_s)
+        self.log: list[str] = []
+        self.steps = [0] * count
+        self.checkpoint: SavedState | None = None
+        self._idle: set[int] = set()
+        super().__init__(SimulationPlan(task, config, count, tuple(parse_links(link, count)), tuple(step_s), **plan))
+
+    @property
+    def server(self) -> ServerStateMachine:
+        return self._server
+
+    def at(self, time_s: float, action: Callable[[], object]) -> None:
+        def act() -> None:
+            action()
+
+        self._events.call_at(time_s, act)
+
+    def progress(self, index: int) -> float | None:
+        """Return the completed fraction of the run that the worker's learning rate schedule sees."""
+        return self._workers[index].session.stats.progress
+
+    def loss(self) -> float:
+        """Run to the end, and return the test loss of the global model."""
+        model = self.run().global_model
+        assert model is not None
+        return self._evaluator.evaluate(model.parameters, model.buffers).loss
+
+    def logged(self, text: str) -> list[str]:
+        return [line for line in self.log if text in line]
+
+    def disconnect(self, index: int, start_s: float, end_s: float) -> None:
+        """Break a worker's connection, while it keeps training."""
+
+        def cut() -> None:
+            self._network.disconnect(self._workers[index])
+            self._workers[index].session.on_disconnect()
+
+        self.at(start_s, cut)
+        self.at(end_s, lambda: self._network.connect(self._workers[index]))
+
+    def pause(self, index: int, start_s: float, end_s: float) -> None:
+        """Let a worker take part in the rounds without taking steps."""
+        self.at(start_s, partial(self._idle.add, index))
+        self.at(end_s, partial(self._idle.remove, index))
+
+    def preempt(self, index: int, start_s: float, end_s: float) -> None:
+        """Kill a worker, and start a new one without its state."""
+
+        def kill() -> None:
+            self._workers[index].alive = False
+            self._network.disconnect(self._workers[index])
+
+        self.at(start_s, kill)
+        self.at(end_s, lambda: self._replace_worker(self._workers[index]))
+
+    def save(self, time_s: float) -> None:
+        def save() -> None:
+            *_, self.checkpoint = self._server.iter_saved_state()
+
+        self.at(time_s, save)
+
+    def restart_server(self, time_s: float, *, roll_back: bool = False, **limits: Any) -> None:
+        """Replace the server by one with other `limits`, to which the connected workers return a second later."""
+
+        def restart() -> None:
+            for worker in self._workers:
+                if worker.peer is not None:
+                    worker.peer = None
+                    worker.session.on_disconnect()
+                    self._events.call_later(1.0, partial(self._network.connect, worker))
+            self._network._streams.clear()
+            saved = self.checkpoint.with_restart_generation(1) if roll_back and self.checkpoint else None
+            config = replace(self._plan.config, **limits)
+            self._server = ServerStateMachine(config, self._plan.server_limits, RUN_ID, time_s, saved)
+            self._network._server = self._server
+
+        self.at(time_s, restart)
+
+    def _end_step(self, worker: SimulatedWorker) -> None:
+        if worker.is_running and worker.index in self._idle:
+            self._on_step_boundary(worker)
+            return
+        self.steps[worker.index] += worker.is_running
+        super()._end_step(worker)
+
+    def _on_server_effects(self, effects: Sequence[ServerEffect]) -> None:
+        self.log += [effect.text for effect in effects if isinstance(effect, LogLine)]
+        super()._on_server_effects(effects)

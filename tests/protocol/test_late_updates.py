@@ -1,0 +1,82 @@
+"""Simulated training with default settings: a late update loses no more than the work that the others did meanwhile."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from typing import Any
+
+import pytest
+from fleets import Imitation
+from interrupted_run import InterruptedRun
+
+from loscar_core.protocol.config import Aggregation, RunConfig
+from loscar_core.server.status import build_status
+
+task = cache(Imitation)
+
+
+def make_run(*step_s: float, duration_s: float = 30.0, **config: Any) -> InterruptedRun:
+    return InterruptedRun(task(), step_s, RunConfig(duration_s=duration_s, **config))
+
+
+@cache
+def loss_alone() -> float:
+    return make_run(0.1).loss()
+
+
+def test_training_during_an_outage_is_kept_if_the_other_worker_is_far_slower() -> None:
+    run = make_run(0.1, 1.0)
+    run.disconnect(0, 4, 28)
+    assert run.loss() <= 1.1 * loss_alone()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("config", [{}, {"density": 0.1}], ids=str)
+def test_training_during_an_outage_is_kept_if_the_other_worker_took_no_steps(config: dict[str, Any]) -> None:
+    run = make_run(0.1, 0.1, **config)
+    run.disconnect(0, 4, 26)
+    run.pause(1, 4, 25)
+    assert run.loss() <= 1.1 * loss_alone()
+    assert not run.logged("dropping")
+
+
+@pytest.mark.slow
+def test_training_during_an_outage_is_kept_after_the_server_has_forgotten_the_worker() -> None:
+    run = make_run(0.4, 4.0, duration_s=120.0)
+    run.disconnect(0, 10, 110)
+    assert run.loss() <= 1.1 * loss_alone()
+
+
+@pytest.mark.slow
+def test_training_during_an_outage_is_kept_by_a_new_server() -> None:
+    run = make_run(0.1, 1.0, 1.0)
+    run.disconnect(0, 4, 28)
+    run.restart_server(6)
+    assert run.loss() <= 1.1 * loss_alone()
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_steps_that_duplicate_the_others_are_dropped_and_reported(restarts: bool) -> None:
+    run = make_run(0.2, 0.2)
+    run.disconnect(0, 4, 26)
+    if restarts:
+        run.restart_server(6)
+    run.save(29)
+    result = run.run()
+    [line] = run.logged("dropping")
+    dropped, total, missed = map(int, re.findall(r" (\d+) ", line))
+    assert "worker w0" in line
+    assert 100 < total < 130
+    assert 0.5 * total < dropped <= missed
+    assert result.lost_progress["w0"].startswith(f"{dropped} of its steps")
+    assert build_status(run.server, run.server.now).lost_progress == result.lost_progress
+    assert run.checkpoint is not None
+    assert run.checkpoint.dropped_steps == {"w0": dropped}
+
+
+@pytest.mark.slow
+def test_plain_mean_reports_no_dropped_steps() -> None:
+    run = make_run(0.2, 0.2, aggregation=Aggregation.MEAN)
+    run.disconnect(0, 4, 26)
+    assert not run.run().lost_progress
