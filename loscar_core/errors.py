@@ -203,13 +203,13 @@ class MalformedMessageError(ProtocolError):
 
 
 class DivergedError(ProtocolError):
-    """A worker's updates are far too large, which indicates that its training has diverged."""
+    """A worker's large updates keep making its loss much worse, or its values are too large to be averaged."""
 
     summary = "this worker's training has diverged"
     exit_code = 13
     hint = (
-        "the training diverged: check this worker's learning rate and data, or clip gradients; if its large updates "
-        "are intended, raise the server's --divergence-factor"
+        "the training diverged: check this worker's learning rate and data, or clip gradients; if its higher loss "
+        "is intended, start the server with --divergence-factor off"
     )
 
 

@@ -186,6 +186,10 @@ class Hello:
         return replace(self.without_state(), position=Position(), term=0)
 
 
+LOSS_WINDOW_STEPS = 16
+"""Number of steps over which the loss in a `Contribution` is averaged."""
+
+
 @dataclass(frozen=True, slots=True)
 class Contribution:
     """One chunk of a worker's update for a round.
@@ -210,6 +214,8 @@ class Contribution:
         samples_per_step: Samples or tokens in one of the worker's recent steps; 0 if unknown.
         run_steps: The run's step count once this update is included.
         missed_steps: Steps by which the other workers have advanced the global model while this one trained alone.
+        loss: Mean training loss of the worker's last `LOSS_WINDOW_STEPS` steps, or None if unknown.
+        num_edits: How often the worker's training loop has changed the weights on purpose, outside of its steps.
     """
 
     term: int
@@ -228,6 +234,8 @@ class Contribution:
     samples_per_step: int = 0
     run_steps: int = 0
     missed_steps: int = 0
+    loss: float | None = None
+    num_edits: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,8 +64,8 @@ class ServerLimits:
         60.0, "maximum wait for disconnected workers, after a restart and at the end", "TIME", minimum=0
     )
     divergence_factor: float = option(
-        6.0,
-        "discard updates that are F times as large as usual; off disables this guard",
+        3.0,
+        "discard updates that are F times as large as usual if they make the loss much worse; off disables this guard",
         "F",
         exclusive_minimum=1,
         parse=_parse_divergence_factor,

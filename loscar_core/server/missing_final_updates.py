@@ -45,8 +45,8 @@ class MissingFinalUpdateTracker:
             has_trained = (
                 member.stats.report.steps > 0 or member.hello.position.round > 0 or member.worker_id in disconnected
             )
-            if member.name in self._aggregator.weighting.guard.quarantined:
-                reasons[member.name] = "its updates were discarded as too large"
+            if self._aggregator.weighting.guard.is_quarantined(member.name):
+                reasons[member.name] = "its updates were discarded as harmful"
             elif has_trained and member.worker_id not in complete:
                 reasons[member.name] = self._late_reason(member)
         return reasons

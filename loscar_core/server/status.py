@@ -56,7 +56,7 @@ class MemberStatus:
     slot: int = status_field(-1, "Index of the worker in the run, counted from 0.")
     state: str = status_field(
         "",
-        "One of joining, active, suspended, straggler, or quarantined (its updates are discarded as too large).",
+        "One of joining, active, suspended, straggler, or quarantined (its harmful updates are discarded).",
         "state",
     )
     device: str = status_field(
@@ -350,7 +350,7 @@ def _member_status(
     member: Member, machine: ServerStateMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
     aggregator = machine.handler.aggregator
-    is_quarantined = aggregator is not None and member.name in aggregator.weighting.guard.quarantined
+    is_quarantined = aggregator is not None and aggregator.weighting.guard.is_quarantined(member.name)
     report = member.stats.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 
 from loscar_core.errors import NonFiniteError
@@ -29,6 +31,7 @@ class ContributionBuilder:
         run_steps: Places the worker's steps in the run's step count.
         message_bytes: Approximate size of one message, which the connection adapts to its bandwidth.
         bytes_up: Payload bytes of all contributions, including those from before the worker was resumed.
+        loss, num_edits: The values of these fields in the next contribution.
     """
 
     def __init__(self, layout: Layout, message_bytes: int, bytes_up: int = 0) -> None:
@@ -38,6 +41,8 @@ class ContributionBuilder:
         self.run_steps = RunSteps()
         self.message_bytes = message_bytes
         self.bytes_up = bytes_up
+        self.loss: float | None = None
+        self.num_edits = 0
 
     def build(
         self,
@@ -75,6 +80,8 @@ class ContributionBuilder:
             )
         except NonFiniteError as error:
             raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None
+        first, *others = record.messages
+        record.messages = (replace(first, loss=self.loss, num_edits=self.num_edits), *others)
         self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)
         return record
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,8 @@ from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.errors import LoscarError, NonFiniteError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, LeaveReason
+from loscar_core.server.state_machine import ServerStateMachine
+from loscar_lab.simulator.simulator import RUN_ID
 
 STEP_S = 0.1
 LINK = "rtt=300ms,rate=20mbit"
@@ -83,6 +86,24 @@ class FaultyFleet(FleetSimulation):
         """Run to the end, and return the test loss of the global model."""
         with np.errstate(over="ignore", invalid="ignore"):
             return self.evaluate().loss
+
+    def steps_of(self, index: int) -> int:
+        return self._workers[index].session.stats.steps
+
+    def restart_server(self, at_s: float) -> None:
+        """Replace the server at this time by one that knows nothing, and let the workers reconnect a second later."""
+
+        def kill() -> None:
+            for worker in self._workers:
+                self._network.disconnect(worker)
+                worker.session.on_disconnect()
+            plan = self._plan
+            self._server = ServerStateMachine(plan.config, plan.server_limits, RUN_ID, self._events.now)
+            self._network._server = self._server
+            for worker in self._workers:
+                self._events.call_later(1.0, partial(self._network.connect, worker))
+
+        self._events.call_at(at_s, kill)
 
     def _run_next_event(self) -> None:
         try:

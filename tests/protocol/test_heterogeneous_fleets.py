@@ -155,6 +155,65 @@ def test_a_diverging_worker_is_named_and_does_not_ruin_the_model(
     assert set(run.errors) <= {0}
 
 
+@pytest.mark.parametrize(
+    ("optimizer", "fault", "speeds"),
+    [
+        ("adam", from_the_start, [1, 1]),
+        pytest.param("adam", lasting, [1, 0.3], marks=pytest.mark.slow),
+        pytest.param("adam", lasting, [1, 1], marks=pytest.mark.slow),
+        pytest.param("sgd", from_the_start, [1, 1], marks=pytest.mark.slow),
+        pytest.param("sgd", lasting, [1, 1], marks=pytest.mark.slow),
+    ],
+)
+def test_a_hundredfold_learning_rate_costs_at_most_five_percent(
+    optimizer: str, fault: LrFactor, speeds: list[float]
+) -> None:
+    """The healthy worker comes first, so that it draws the same batches as the machine alone."""
+    run = FaultyFleet(task(optimizer), speeds, lr_factor=lambda index, done: fault(1 - index, done))
+    assert run.loss() <= 1.05 * loss_alone(optimizer)
+
+
+def test_a_restarted_server_quarantines_the_same_worker() -> None:
+    run = FaultyFleet(task(), [1, 1], lr_factor=lambda index, done: 15 if index == 0 and done > 0.4 else 1)
+    run.restart_server(at_s=18)
+    assert run.loss() <= 1.05 * loss_alone()
+    assert [line.split()[1] for line in run.logged(ALARM)] == ["w0", "w0"]
+
+
+def test_the_last_trusted_worker_is_still_checked() -> None:
+    run = FaultyFleet(task(), [1, 1], lr_factor=lambda index, done: burst(0, done - 0.25 - 0.04 * index))
+    assert run.loss() <= 1.15 * loss_alone()
+    assert [line.split()[1] for line in run.logged(ALARM)] == ["w0", "w1"]
+
+
+def test_workers_that_all_keep_a_harmful_learning_rate_are_released() -> None:
+    run = FaultyFleet(task("adam"), [1, 1], steps=200, lr_factor=lambda _, done: 100 if done > 0.3 else 1)
+    run.run()
+    assert len(run.logged("the loss has risen on all workers")) == 2
+    assert not run.errors
+
+
+@pytest.mark.parametrize("config", [{}, {"selection": SelectionKind.TOPK}], ids=str)
+@pytest.mark.parametrize("link", [LINK, pytest.param(f"{SLOW_LINK};{LINK}", marks=pytest.mark.slow)])
+def test_a_step_in_the_schedule_that_the_fastest_worker_reaches_first_loses_nothing(
+    config: dict[str, Any], link: str
+) -> None:
+    def train(factor: float) -> FaultyFleet:
+        run = FaultyFleet(
+            task("adam"),
+            [1, 0.3],
+            link=link,
+            lr_factor=lambda index, _: 1 if run.steps_of(index) >= 100 else 0.02,
+            config=config,
+            limits=ServerLimits(2, divergence_factor=factor),
+        )
+        return run
+
+    guarded, unguarded = train(ServerLimits().divergence_factor), train(float("inf"))
+    assert guarded.loss() <= 1.03 * unguarded.loss()
+    assert not guarded.logged(ALARM)
+
+
 def test_without_the_guard_the_same_burst_ruins_the_model() -> None:
     run = FaultyFleet(task(), [1, 1], lr_factor=burst, limits=ServerLimits(2, divergence_factor=float("inf")))
     assert run.loss() > 1.5 * loss_alone()

@@ -37,6 +37,7 @@ from loscar._sync.step_counter import StepCounter
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.wait_log import WaitLogger
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.loop_observer import BackwardLossObserver, EditObserver, find_enlargement
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.data import AssignedBatchSampler, make_dataset_spec
@@ -45,6 +46,7 @@ from loscar_core.errors import (
     ConfigError,
     InterruptedRunError,
     MalformedMessageError,
+    ModelChangedError,
     NonFiniteError,
     ServerLostError,
     SessionFailedError,
@@ -54,6 +56,7 @@ from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
+from loscar_core.protocol.model_layout import tensor_offsets
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.rpc.address import parse_servers
 
@@ -66,6 +69,7 @@ log = logging.getLogger("loscar.worker")
 WAIT_POLL_INTERVAL_S = 1.0
 ALL_REDUCE_POLL_S = 0.1
 MAX_ERROR_DETAIL_LENGTH = 500
+NUM_COMPARED_EDITED_VALUES = 1024
 
 
 @dataclass(slots=True)
@@ -143,6 +147,8 @@ class Session:
         self._num_unlabeled_all_reduces = 0
         self._holds_global_model = False
         self._warned_about_late_steps = False
+        self._backward_losses = BackwardLossObserver()
+        self._edits = EditObserver(flat_model.parameters, flat_model.shadow_weights.trains_model, self._on_edit)
 
         def join() -> None:
             servers = self.internals.servers = make_servers()
@@ -162,6 +168,9 @@ class Session:
         # This also keeps the session and its optimizer hook alive if the caller drops the result of `join`. Exit
         # handlers run in reverse order, so this one runs before the I/O thread stops.
         atexit.register(self._disconnect)
+        if self.internals.servers is not None:
+            self._backward_losses.start()
+            self._edits.start()
         post_step_hook.add_listener(self._step_counter.on_optimizer_step)
 
     def _call(self, description: str, function: Callable[[], T]) -> T:
@@ -272,12 +281,13 @@ class Session:
         detects that. It then merges at the end of the optimizer's step instead, so that the edit follows each merge.
 
         Args:
-            loss: The loss of this step, for logs and the server's status. A tensor of any shape is averaged and read
-                in the background, so training does not wait for a GPU.
+            loss: The loss of this step, for the server's status and its divergence guard. A tensor of any shape is
+                averaged and read in the background, so training does not wait for a GPU. If the loop never reports a
+                loss, the session takes the sum of the step's backward passes.
 
         Raises:
             ModelChangedError: If a trainable parameter was added or replaced after `join`.
-            NonFiniteError: If the model contains NaN or infinity.
+            NonFiniteError: If the model has contained NaN or infinity for 100 steps.
             ServerLostError: If no server was reachable for `NetworkOptions.server_timeout_s`.
             SessionFailedError: If the session is closed, or the background thread has failed.
             LoscarError: If this worker cannot continue for another reason.
@@ -307,7 +317,7 @@ class Session:
         self._step_counter.optimizer = unwrap_optimizer(optimizer)
 
     def report_loss(self, loss: Tensor | float) -> None:
-        """Report a training loss for logs and the server's status, without counting a step.
+        """Report the loss of a step as `step` does, without counting the step.
 
         Args:
             loss: A number, or a tensor of any shape, which is averaged and read in the background.
@@ -318,10 +328,32 @@ class Session:
         servers = self.internals.servers
         if servers is not None:
             started_s = time.perf_counter()
+            self._backward_losses.close()
             servers.stats.losses.add(loss)
             servers.stats.overhead_s += time.perf_counter() - started_s
 
+    def _on_edit(self, indices: list[int]) -> None:
+        """Tell the server that the loop has edited these parameters, and reject an edit that must not be repeated."""
+        servers = self._servers
+        if servers.finished:
+            return
+        servers.stats.num_edits += 1
+        if not servers.primary.communicator.status.has_peers:
+            return
+        offsets = tensor_offsets(self.layout.parameters)
+        for index in indices:
+            values = self._flat_model.parameters[index].detach().flatten()[:NUM_COMPARED_EDITED_VALUES].float().cpu()
+            global_values = servers.read_global_values(offsets[index], offsets[index] + values.numel())
+            if (factor := find_enlargement(torch.from_numpy(global_values), values)) is not None:
+                raise ModelChangedError(
+                    f"the training loop has multiplied {self.layout.parameters[index].name} by {factor:.3g} at step "
+                    f"{servers.stats.steps}, and each other worker would multiply the result again"
+                ).with_hint("finish such a calibration on one machine, and start the run from its weights")
+
     def _count_step(self) -> None:
+        loss = self._backward_losses.pop_loss()
+        if loss is not None and not self._step_counter.is_step_skipped and not self.finished:
+            self._servers.stats.losses.add(loss)
         if self._step_counter.is_step_skipped:
             if self.internals.servers is not None and not self.finished:
                 self._require_local_model()
@@ -814,6 +846,8 @@ class Session:
         atexit.unregister(self._disconnect)
         post_step_hook.remove_listener(self._step_counter.on_optimizer_step)
         self._flat_model.constraints.close()
+        self._backward_losses.close()
+        self._edits.close()
         if not self._is_open:
             return
         self._disconnect(reason, detail)

@@ -99,6 +99,11 @@ class BucketSum:
     weights: BucketWeights | None = None
     aggregate_chunks: list[AggregateChunk] | None = None
 
+    @property
+    def included(self) -> list[int]:
+        """The slots whose contributions the aggregate includes, in ascending order."""
+        return sorted(self.received.keys() - (self.weights.deferred_slots if self.weights else ()))
+
     def add_chunk(self, slot: int, message: Contribution) -> bool:
         """Append the next chunk of a worker's update for this bucket, and return whether the update is now complete."""
         bucket, upload = self.bucket, self.incoming.get(slot) or _PartialUpload()
@@ -180,7 +185,7 @@ class BucketSum:
     def aggregate(self, out: Floats) -> None:
         """Combine the complete contributions in slot order, and write the result into `out`."""
         assert self.weights is not None
-        slots = sorted(self.received)
+        slots = self.included
         updates = [self.encoded[slot] if slot in self.encoded else self.decoded[slot] for slot in slots]
         aggregate(self.weights, updates, self.bucket.size, [self.norms.get(slot) for slot in slots], out)
 
@@ -318,9 +323,9 @@ class RoundAccumulator:
         return set(self._sums[bucket].received)
 
     def contributor_bitmaps(self) -> list[bytes]:
-        """Return one bitmap per bucket; bit i is set if slot i contributed."""
+        """Return one bitmap per bucket; bit i is set if it includes the contribution of slot i."""
         num_slots = max(self.slots, default=0) + 1
-        return [encode_bitmap(state.received, num_slots) for state in self._sums]
+        return [encode_bitmap(state.included, num_slots) for state in self._sums]
 
     def weights(self) -> list[BucketWeights]:
         """Return the weights of each closed bucket."""
@@ -413,7 +418,7 @@ class RoundAccumulator:
         """
         state = self._sums[index]
         state.weights = self._weight_fn(state.bucket, state.update_rms_by_worker_slot())
-        included = encode_bitmap(state.received, max(self.slots, default=0) + 1)
+        included = encode_bitmap(state.included, max(self.slots, default=0) + 1)
         close = self._close_buffers if state.bucket.is_buffer else self._close_parameters
         chunks = close(state, message_bytes, included)
         state.close(chunks)
@@ -436,7 +441,7 @@ class RoundAccumulator:
         )
         first = self._sums[0]
         assert first.weights is not None
-        for slot, scale in zip(sorted(first.received), first.weights.scales, strict=True):
+        for slot, scale in zip(first.included, first.weights.scales, strict=True):
             if scale > 0:
                 replica.steps = max(replica.steps, self._run_steps[slot])
 
@@ -501,7 +506,7 @@ class RoundAccumulator:
     def _average_buffers(self, state: BucketSum, current: Floats, /) -> Floats | None:
         """Return the average of a bucket of buffers, or None if no worker has changed `current`."""
         assert state.weights is not None
-        weights = dict(zip(sorted(state.received), state.weights.buffer_weights, strict=True))
+        weights = dict(zip(state.included, state.weights.buffer_weights, strict=True))
         changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]
         if not changed:
             return None

@@ -1,252 +1,332 @@
-"""The divergence guard: keeps the updates of a diverging worker out of the global model.
+"""The divergence guard: keeps the updates of a worker whose training does harm out of the global model.
 
-An update is an outlier if it is far larger than the update of a typical other worker, and also either far larger than
-the worker's own recent updates or larger than any difference in step counts could explain. A change that affects all
-workers, such as a restart of the learning rate schedule, is therefore no outlier.
+A large update is no evidence of harm: a schedule may have raised the learning rate, or a layer may have begun to train,
+and the fastest worker gets there first. Its size only tells the server to wait for evidence.
 
-A worker with an outlier is quarantined. Its contributions are acknowledged but have no weight. Because a worker
-subtracts what it has sent from its model, this resets the worker to the global model within one sweep (the rounds
-that cover every parameter once). The quarantine ends after a sweep without outliers. If the outliers continue, the
-worker has diverged and is disconnected.
+1. An update that is much larger than the other workers' begins a *trial*, in which rounds defer the worker's updates.
+   The worker keeps them and goes on training, so its next losses show what they did to its model.
+2. If the loss has not become much worse, the deferred training is accepted in full.
+3. Otherwise the worker is *quarantined*: its updates are acknowledged without any weight. Because a worker subtracts
+   what it has sent from its model, this resets it to the global model within one sweep.
+4. The quarantine ends when its updates are no longer much larger than the others'.
 
-The guard protects against accidents. It is no defense against a worker that deliberately stays below the limit.
+Sizes and losses are compared with those of the other workers, so a new server reaches the same verdict as the old one.
+The guard protects against accidents. It is no defense against a worker that reports false losses.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
+from enum import Enum, auto
 
-from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
+from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, Contribution
 
-MIN_HISTORY_STEPS = 32
-"""A worker's history counts only after this many steps, because early updates grow quickly."""
+EXTREME_SIZE_FACTOR = 10.0
+"""An update of this many times the size that begins a trial gets a longer trial. It is discarded at once if the worker
+reports no loss."""
 
-MIN_OBSERVATIONS_PER_TENSOR = 2
-"""The history must also have seen every tensor twice, because the size of updates differs from tensor to tensor."""
+TRIAL_STEPS, LONG_TRIAL_STEPS = LOSS_WINDOW_STEPS, 3 * LOSS_WINDOW_STEPS
 
-MIN_COMPARED_VALUES = 32
-"""The size of a smaller bucket is too random to serve as the only evidence against another worker."""
+LOSS_TOLERANCE, SCHEDULE_LOSS_TOLERANCE = 0.1, 0.5
+"""Relative rise of the loss beyond its noise that is evidence of harm. The second value applies to a worker that has
+taken more steps than all others, because a step in a script's schedule raises the loss for a while."""
 
-GROWTH_STEPS, DECAY_STEPS = 64, 50
-"""A worker's usual size can double in `GROWTH_STEPS` steps, and halves in `DECAY_STEPS` steps. Growth is limited so
-that an exponential divergence cannot raise its own limit."""
+LOSS_NOISE_FACTOR = 3.0
+LOSS_HORIZON_STEPS = 32
+"""The usual loss and its mean deviation are moving averages over this many steps."""
 
-MIN_FRACTION_OF_PEAK_UPDATE_SIZE = 0.25
-"""The usual size never falls below this fraction of its peak, so a return to an earlier learning rate is no outlier."""
+SIZE_HALF_LIFE_STEPS = 50
+MIN_FRACTION_OF_PEAK_SIZE = 0.25
+"""The usual size never falls below this fraction of its peak, so that an earlier learning rate needs no trial."""
 
-PEER_UPDATE_SIZE_TOLERANCE = 3.0
-"""Extra factor for a worker whose updates have always been larger than the others', which its data may explain."""
+MAX_COMMON_QUARANTINE_STEPS = 32
+"""If all workers are quarantined for this long, their script causes the higher loss, and they are released."""
 
-LOSS_TOLERANCE = 0.1
-"""Relative difference up to which two workers' training losses count as equal."""
+MAX_QUARANTINE_STEPS = 300
 
-MAX_STEP_RATIO = 100.0
-"""Largest allowance for having taken more steps than another worker. It bounds the effect of a false step count."""
-
-MIN_QUARANTINE_STEPS = 8
-MAX_QUARANTINE_STEPS, MAX_QUARANTINE_SWEEPS = 300, 4.0
-"""A worker that still sends outliers after both of these limits has diverged."""
+MAX_UPDATE_STEPS = 100_000
+"""Bounds the size that a false step count can hide."""
 
 
-@dataclass(slots=True)
-class WorkerQuarantine:
-    """State of a worker whose updates are discarded because it has sent an outlier.
+class Verdict(Enum):
+    """What a round does with a worker's updates."""
 
-    `steps` counts its optimizer steps and `sweeps` the sweeps since the first outlier.
-    """
-
-    steps: int = 0
-    sweeps: float = 0.0
-    last_outlier_steps: int = 0
-    last_outlier_sweeps: float = 0.0
-
-    @property
-    def has_recovered(self) -> bool:
-        """Whether a sweep and several steps have passed since the worker's last outlier."""
-        enough_steps = self.steps - self.last_outlier_steps >= MIN_QUARANTINE_STEPS
-        return enough_steps and self.sweeps - self.last_outlier_sweeps >= 1
-
-    @property
-    def has_diverged(self) -> bool:
-        """Whether the worker has kept sending outliers for so long that it must be disconnected."""
-        return self.last_outlier_steps >= MAX_QUARANTINE_STEPS and self.last_outlier_sweeps >= MAX_QUARANTINE_SWEEPS
+    ACCEPT = auto()
+    DEFER = auto()
+    DISCARD = auto()
 
 
 @dataclass(slots=True)
-class _SizeHistory:
-    """Sizes of one worker's accepted updates.
+class _Standard:
+    """The sizes and losses of a worker's accepted updates.
 
     Attributes:
-        total_steps: The worker's step count at its last update.
-        update_steps: Steps in its last update. It falls slowly, because the error-feedback residual of a long update
-            is sent with the following ones.
-        usual: Largest recent root mean square of a bucket, divided by √`update_steps`.
-        peak: Highest value of `usual` so far.
-        steps: Number of steps that the history covers.
-        coverage: How often the history has seen each tensor.
-        marks: `usual` and `steps` at the last two times that `coverage` reached a whole number.
+        size: Largest recent size, or 0 before the first update.
+        coverage: How often the updates have covered each tensor.
+        loss: Moving average of the loss, or None if unknown.
     """
 
-    total_steps: int
-    update_steps: float = 1.0
-    usual: float = 0.0
-    peak: float = 0.0
-    steps: int = 0
+    size: float = 0.0
+    peak_size: float = 0.0
     coverage: float = 0.0
-    marks: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=2))
+    loss: float | None = None
+    loss_deviation: float = 0.0
 
-    @property
-    def is_established(self) -> bool:
-        return self.steps >= MIN_HISTORY_STEPS and self.coverage >= MIN_OBSERVATIONS_PER_TENSOR
-
-    @property
-    def expected_size(self) -> float:
-        """Root mean square of a usual update. Noise dominates updates, so they grow with the root of their steps."""
-        return self.usual * math.sqrt(self.update_steps)
-
-    def record(self, size: float, new_steps: int, coverage: float, *, confirmed: bool) -> None:
-        """Add an accepted update. It is `confirmed` if other workers' updates are about as large."""
-        observed = size / math.sqrt(self.update_steps)
-        self.steps += new_steps
-        # Growth and decay refer to whole passes over the tensors, because only some tensors have the largest updates.
-        if self.is_established and not confirmed:
-            earlier_size, earlier_steps = self.marks[0]
-            observed = min(observed, earlier_size * 2 ** min(8.0, (self.steps - earlier_steps) / GROWTH_STEPS))
-        decayed = self.usual * 0.5 ** min(new_steps / DECAY_STEPS, coverage / 2)
-        self.usual = max(observed, decayed, MIN_FRACTION_OF_PEAK_UPDATE_SIZE * self.peak)
-        self.peak = max(self.peak, self.usual)
-        if int(self.coverage + coverage) > int(self.coverage):
-            self.marks.append((self.usual, self.steps))
+    def record_size(self, size: float, new_steps: int, coverage: float) -> None:
+        # Only some tensors have the largest updates, so the decay also waits for whole passes over the tensors.
+        decayed = self.size * 0.5 ** min(new_steps / SIZE_HALF_LIFE_STEPS, coverage / 2)
+        self.size = max(size, decayed, MIN_FRACTION_OF_PEAK_SIZE * self.peak_size)
         self.coverage += coverage
+
+    def record_loss(self, loss: float, new_steps: int) -> None:
+        usual = loss if self.loss is None else self.loss
+        # The first bad losses may arrive with an update of the usual size, and must not become the standard.
+        change = min(loss, self.loss_limit(LOSS_TOLERANCE)) - usual
+        weight = min(0.5, new_steps / LOSS_HORIZON_STEPS)
+        self.loss = usual + weight * change
+        self.loss_deviation += weight * (abs(change) - self.loss_deviation)
+
+    def loss_limit(self, tolerance: float) -> float:
+        """Return the loss above which a model is much worse than usual."""
+        if self.loss is None:
+            return math.inf
+        return self.loss + tolerance * abs(self.loss) + LOSS_NOISE_FACTOR * self.loss_deviation
+
+
+@dataclass(slots=True)
+class _Worker:
+    """What the guard knows about one worker process.
+
+    A size is the root mean square of an update, divided by the root of its steps, because noise dominates updates.
+
+    Attributes:
+        latest: The first chunk of the worker's latest contribution, which has its step counts and its loss.
+        update_steps: Steps in that contribution. It falls slowly, because the quantization error of a long update is
+            sent with the following ones.
+        checked_steps: Step count at the last update that was checked.
+        idle_sweeps: Sweeps that the worker has sent since it last took a step.
+        edited_steps: Step count at which its training loop has last edited the weights.
+        was_normal: Whether its updates have ever been about as large as the others', so that its own earlier loss is
+            a fair standard.
+        verdict_steps: Step count at which its trial or its quarantine began.
+        trial_size: Largest size of its updates in its last trial.
+        large_steps: Step count at its last large update in quarantine.
+        normal_coverage: How often its updates have covered each tensor since then.
+        was_passed: Whether another worker has passed the step at which its quarantine began, so that no change in
+            their common script can be the cause.
+    """
+
+    incarnation: bytes
+    latest: Contribution
+    usual: _Standard
+    update_steps: float = 1.0
+    checked_steps: int = 0
+    idle_sweeps: float = 0.0
+    edited_steps: float = -math.inf
+    was_normal: bool = False
+    verdict: Verdict = Verdict.ACCEPT
+    verdict_steps: int = 0
+    trial_size: float = 0.0
+    large_steps: int = 0
+    normal_coverage: float = 0.0
+    was_passed: bool = False
+
+    @property
+    def steps(self) -> int:
+        return self.latest.total_steps
+
+    @property
+    def harmful_steps(self) -> int:
+        """Steps from the beginning of its quarantine to its last large update."""
+        return self.large_steps - self.verdict_steps if self.verdict is Verdict.DISCARD else 0
+
+    def has_waited(self, steps: int, since: int) -> bool:
+        """Return whether the worker has taken `steps` steps since the step count `since`, or has stopped training."""
+        return self.steps - since >= steps or self.idle_sweeps > 2
+
+    def reference_size(self, current_size: float) -> float:
+        """Return the size with which other workers' updates are compared, or 0 if this worker offers none."""
+        # A worker without steps of its own only returns the rounding errors of its merges.
+        if self.verdict is Verdict.DISCARD or not self.steps:
+            return 0.0
+        return self.usual.size if self.usual.coverage >= 2 else max(self.usual.size, self.trial_size, current_size)
 
 
 class DivergenceGuard:
-    """Detects workers that send outliers, and quarantines them.
+    """Decides whose updates are accepted, deferred or discarded.
 
     Args:
-        factor: How many times larger than usual an outlier is. Infinity disables the guard.
-        merge_precision: Relative error with which workers merge an average.
+        factor: How many times larger than the others' an update must be to begin a trial. Infinity disables the guard.
 
     Attributes:
-        quarantined: State of the quarantined workers, by name.
-        notices: Log lines that the server has not emitted yet.
+        notices: Pairs of a worker's name and a log line about it that the server has not emitted yet.
     """
 
-    def __init__(self, factor: float, work: WorkerStepTracker, merge_precision: float) -> None:
-        self.quarantined: dict[str, WorkerQuarantine] = {}
-        self.notices: list[str] = []
+    def __init__(self, factor: float) -> None:
+        self.notices: list[tuple[str, str]] = []
         self._factor = factor
-        self._work = work
-        self._merge_precision = merge_precision
-        self._histories: dict[str, _SizeHistory] = {}
+        self._workers: dict[str, _Worker] = {}
+
+    def verdict(self, name: str) -> Verdict:
+        worker = self._workers.get(name)
+        return Verdict.ACCEPT if worker is None else worker.verdict
+
+    def is_quarantined(self, name: str) -> bool:
+        return self.verdict(name) is Verdict.DISCARD
+
+    def find_diverged(self) -> list[str]:
+        """Return the workers that keep sending large updates, from a step that another worker has passed unharmed."""
+        workers = self._workers.items()
+        return [name for name, worker in workers if worker.was_passed and worker.harmful_steps >= MAX_QUARANTINE_STEPS]
 
     def retain_workers(self, names: Collection[str]) -> None:
         """Forget all workers except the named ones."""
-        self._histories = {name: self._histories[name] for name in names if name in self._histories}
-        self.quarantined = {name: state for name, state in self.quarantined.items() if name in self._histories}
+        self._workers = {name: self._workers[name] for name in names if name in self._workers}
 
-    def check_update_sizes(
-        self,
-        rms_by_worker: Mapping[str, float],
-        workers: Collection[str],
-        num_values: int,
-        fraction: float,
-        coverage: float,
+    def on_contribution(self, name: str, incarnation: bytes, first_chunk: Contribution) -> None:
+        """Take over the step counts and the loss in the first chunk of a worker's contribution."""
+        worker = self._workers.get(name)
+        if worker is None or worker.incarnation != incarnation:
+            worker = _Worker(incarnation, first_chunk, _Standard(), checked_steps=first_chunk.total_steps)
+            self._workers[name] = worker
+        if first_chunk.num_edits > worker.latest.num_edits:
+            worker.edited_steps = first_chunk.total_steps
+        worker.latest = replace(first_chunk, values=b"", indices=b"")
+        loss = first_chunk.loss
+        if worker.steps - worker.edited_steps <= LOSS_WINDOW_STEPS and loss is not None and math.isfinite(loss):
+            worker.usual.loss = max(loss, worker.usual.loss or loss)  # The loop has raised its loss on purpose.
+            worker.was_normal = True
+
+    def check_updates(
+        self, rms_by_worker: Mapping[str, float], num_workers: int, fraction: float, coverage: float, *, is_last: bool
     ) -> None:
-        """Compare the sizes of the workers' updates for one bucket with their usual sizes, and quarantine outliers.
+        """Renew the verdicts on the workers that have contributed to a bucket of parameters.
 
         Args:
-            rms_by_worker: Root mean square of each update that is not zero, by worker name.
-            workers: Names of all workers that take part in the run.
+            rms_by_worker: Root mean square of each update by worker name; 0 if it has no values.
+            num_workers: Number of workers that take part in the run.
             fraction: Fraction of the model that the bucket covers.
             coverage: Fraction of the model's tensors of which the bucket contains values.
+            is_last: Whether no later round could take a deferred update.
         """
-        new_steps = {name: self._advance(name, fraction) for name in rms_by_worker}
-        trusted = {name for name in workers if name not in self.quarantined}
-        peers = sorted(
-            (max(history.expected_size, rms_by_worker.get(name, 0.0)), name)
-            for name in trusted
-            if (history := self._histories.get(name)) is not None and (history.is_established or name in rms_by_worker)
-        )
+        sizes = {}
+        for name, rms in rms_by_worker.items():
+            if (worker := self._workers.get(name)) is not None:
+                update_steps = min(worker.latest.update_steps, MAX_UPDATE_STEPS)
+                worker.update_steps = max(1.0, update_steps, worker.update_steps * 0.5**fraction)
+                sizes[name] = rms / math.sqrt(worker.update_steps)
+        references = ((worker.reference_size(sizes.get(name, 0.0)), name) for name, worker in self._workers.items())
+        peers = sorted((size, name) for size, name in references if size)
         ranks = {name: rank for rank, (_, name) in enumerate(peers)}
-        for name, size in rms_by_worker.items():
-            history = self._histories[name]
-            own_size = history.expected_size if history.is_established else math.inf
-            peer_size, max_explained = self._compare(name, _median_without(peers, ranks.get(name)), num_values)
-            reference = max(peer_size, min(own_size, max_explained))
-            is_alone = trusted == {name}  # There is nobody to protect, and nothing to compare with.
-            # The limit is lower in quarantine, because later updates carry the quantization error of an outlier.
-            factor = math.sqrt(self._factor) if name in self.quarantined else self._factor
-            is_outlier = not is_alone and size > factor * reference
-            if is_outlier or name in self.quarantined:
-                self._update_quarantine(name, new_steps[name], fraction, size / reference if is_outlier else None)
+        for name, size in sizes.items():
+            worker = self._workers[name]
+            new_steps = max(0, worker.steps - worker.checked_steps)
+            worker.checked_steps = worker.steps
+            worker.idle_sweeps = 0.0 if new_steps else worker.idle_sweeps + fraction * bool(size)
+            peer_size, peer_name = _median_without(peers, ranks.get(name)) or (worker.usual.size, name)
+            peer = self._workers[peer_name]
+            reference = peer_size * _noise_ratio(worker.latest, peer.latest)
+            if worker.verdict is Verdict.DISCARD:
+                self._review_quarantine(name, size, reference, coverage)
+            elif num_workers == 1 or math.isinf(self._factor):  # There is nobody to protect.
+                worker.verdict = Verdict.ACCEPT
+            elif self._is_harmful(worker, size, reference, peer):
+                self._quarantine(name)
             else:
-                history.record(size, new_steps[name], coverage, confirmed=is_alone or size <= 2 * peer_size)
+                self._continue_trial(worker, size, reference, is_last=is_last)
+            if worker.verdict is Verdict.ACCEPT:
+                self._record(worker, size, reference, new_steps, coverage)
+        self._release_if_all_are_quarantined()
 
-    def _advance(self, name: str, fraction: float) -> int:
-        """Take over the worker's latest step counts, and return the number of steps since its previous update."""
-        record = self._work.records.get(name)
-        total_steps, update_steps = (0, 0) if record is None else (record.total_steps, record.update_steps)
-        history = self._histories.setdefault(name, _SizeHistory(total_steps))
-        new_steps = max(0, total_steps - history.total_steps)
-        history.total_steps = total_steps
-        history.update_steps = max(1.0, update_steps, history.update_steps * 0.5**fraction)
-        return new_steps
-
-    def _compare(self, name: str, peer: tuple[float, str] | None, num_values: int) -> tuple[float, float]:
-        """Return the size of another worker's update scaled to this worker's steps, and the largest plausible size.
-
-        `peer` is the update size and the name of a typical other worker, or None if there is no other worker.
-        """
-        if peer is None:
-            return 0.0, math.inf
-        size, peer_name = peer
-        own, other = self._histories[name], self._histories[peer_name]
-        step_ratio = min(MAX_STEP_RATIO, own.update_steps / other.update_steps)
-        comparable = size * math.sqrt(max(0.1, step_ratio))
-        is_weak_evidence = not other.is_established and num_values < MIN_COMPARED_VALUES
-        # A peer without progress of its own returns the rounding errors of the accepted updates that it has merged.
-        is_weak_evidence |= size < self._merge_precision * own.expected_size
-        if is_weak_evidence or other.total_steps == 0 < own.total_steps or self._learns_as_well(name, peer_name):
-            return comparable, math.inf
-        # A worker that has taken fewer steps in total may still be warming up its learning rate.
-        age_ratio = min(MAX_STEP_RATIO, own.total_steps / max(1, other.total_steps))
-        return comparable, max(size, comparable) * PEER_UPDATE_SIZE_TOLERANCE * max(1.0, age_ratio)
-
-    def _learns_as_well(self, name: str, peer_name: str) -> bool:
-        """Return whether the worker's reported loss is not clearly higher than the peer's.
-
-        Sizes alone cannot tell whether one worker's learning rate is far too high or the other's is far too low.
-        """
-        own, other = self._work.records.get(name), self._work.records.get(peer_name)
-        if own is None or other is None or own.loss is None or other.loss is None:
+    def _is_harmful(self, worker: _Worker, size: float, reference: float, peer: _Worker) -> bool:
+        """Return whether the worker's updates are large, and its loss is much worse or unknown."""
+        if worker.verdict is Verdict.DEFER:
+            size = max(size, worker.trial_size)
+        if not size > self._factor * reference > 0:
             return False
-        return own.loss <= other.loss + LOSS_TOLERANCE * abs(other.loss)
+        is_extreme = size > EXTREME_SIZE_FACTOR * self._factor * reference
+        loss = worker.latest.loss
+        if loss is None:
+            return is_extreme and size > self._factor * worker.usual.size
+        # Other data may explain a higher loss and somewhat larger updates.
+        standard = worker if worker.was_normal or size <= 2 * self._factor * reference else peer
+        first_step = worker.verdict_steps if worker.verdict is Verdict.DEFER else worker.steps
+        may_be_schedule = not is_extreme and not self._has_passed(first_step)
+        return not loss < standard.usual.loss_limit(SCHEDULE_LOSS_TOLERANCE if may_be_schedule else LOSS_TOLERANCE)
 
-    def _update_quarantine(self, name: str, new_steps: int, fraction: float, outlier_ratio: float | None) -> None:
-        """Start, extend or end a worker's quarantine.
+    def _continue_trial(self, worker: _Worker, size: float, reference: float, *, is_last: bool) -> None:
+        """Begin, continue or end the trial of a worker against which there is no evidence so far."""
+        if worker.verdict is Verdict.ACCEPT:
+            # With no reference yet, this may be a worker that the previous server had quarantined.
+            is_sudden = size > self._factor * max(reference, min(worker.trial_size, worker.usual.size))
+            if not is_sudden or worker.latest.loss is None or not worker.steps:
+                return
+            worker.verdict = Verdict.DEFER
+            worker.verdict_steps = worker.steps
+            worker.trial_size = size
+        worker.trial_size = max(worker.trial_size, size)
+        is_extreme = worker.trial_size > EXTREME_SIZE_FACTOR * self._factor * reference > 0
+        has_passed = worker.has_waited(LONG_TRIAL_STEPS if is_extreme else TRIAL_STEPS, since=worker.verdict_steps)
+        if has_passed or is_last or worker.trial_size <= self._factor * reference:
+            worker.verdict = Verdict.ACCEPT
+            worker.usual.size = max(worker.usual.size, worker.trial_size)
 
-        `outlier_ratio` is the latest update's size relative to the usual size, or None if its size is normal.
-        """
-        state = self.quarantined.get(name)
-        if state is None:
-            self.quarantined[name] = WorkerQuarantine()
-            self.notices.append(
-                f"worker {name} sent an update {outlier_ratio:.3g} times as large as usual and may be diverging; "
-                "its updates are discarded, which resets it to the global model"
-            )
+    def _record(self, worker: _Worker, size: float, reference: float, new_steps: int, coverage: float) -> None:
+        """Add an accepted update to the worker's standard."""
+        is_normal = size <= self._factor * reference
+        worker.was_normal |= is_normal and size > 0 and worker.usual.coverage >= 2
+        is_edit = not is_normal and worker.steps - worker.edited_steps <= 2 * LONG_TRIAL_STEPS
+        worker.usual.record_size(size, new_steps, coverage if size else 0.0)
+        if not is_edit:  # An edit says nothing about the learning rate.
+            worker.usual.peak_size = max(worker.usual.peak_size, size)
+        loss, usual_loss = worker.latest.loss, worker.usual.loss
+        if loss is not None and math.isfinite(loss) and (is_normal or usual_loss is None or loss < usual_loss):
+            worker.usual.record_loss(loss, new_steps)
+
+    def _quarantine(self, name: str) -> None:
+        worker = self._workers[name]
+        worker.verdict = Verdict.DISCARD
+        worker.verdict_steps = worker.large_steps = worker.steps
+        worker.normal_coverage = worker.trial_size = 0.0
+        worker.was_passed = False
+        loss = worker.latest.loss
+        evidence = "it reports no loss" if loss is None else f"its loss has risen to {loss:.3g}"
+        text = (
+            f"worker {name} may be diverging: its updates are unusually large, and {evidence}; they are discarded, "
+            "which resets it to the global model"
+        )
+        self.notices.append((name, text))
+
+    def _review_quarantine(self, name: str, size: float, reference: float, coverage: float) -> None:
+        """End a quarantine after several steps in which no tensor has had a large update."""
+        worker = self._workers[name]
+        if size > self._factor * reference:
+            worker.large_steps = worker.steps
+            worker.normal_coverage = 0.0
+            worker.was_passed = worker.was_passed or self._has_passed(worker.verdict_steps + TRIAL_STEPS)
             return
-        state.steps += new_steps
-        state.sweeps += fraction
-        if outlier_ratio is not None:
-            state.last_outlier_steps = state.steps
-            state.last_outlier_sweeps = state.sweeps
-        elif state.has_recovered:
-            del self.quarantined[name]
-            self.notices.append(f"worker {name} has recovered; its updates are used again")
+        worker.normal_coverage += coverage * bool(size)
+        if worker.normal_coverage >= 1 and worker.has_waited(TRIAL_STEPS, since=worker.large_steps):
+            worker.verdict = Verdict.ACCEPT
+            self.notices.append((name, f"worker {name} has recovered; its updates are used again"))
+
+    def _has_passed(self, steps: int) -> bool:
+        """Return whether a worker whose updates are accepted has taken more than `steps` steps."""
+        return any(worker.verdict is Verdict.ACCEPT and worker.steps > steps for worker in self._workers.values())
+
+    def _release_if_all_are_quarantined(self) -> None:
+        if not all(worker.harmful_steps >= MAX_COMMON_QUARANTINE_STEPS for worker in self._workers.values()):
+            return
+        for name in [name for name, worker in self._workers.items() if not worker.was_passed]:
+            del self._workers[name]
+            self.notices.append((name, f"the loss has risen on all workers, so worker {name} is trusted again"))
+
+
+def _noise_ratio(own: Contribution, other: Contribution) -> float:
+    """Return how many times larger than another worker's updates a smaller batch makes a worker's, at least 1."""
+    return math.sqrt(max(1.0, other.samples_per_step / own.samples_per_step)) if own.samples_per_step else 1.0
 
 
 def _median_without(ordered: list[tuple[float, str]], rank: int | None) -> tuple[float, str] | None:

@@ -136,8 +136,13 @@ class WorkerStepTracker:
         update_steps: int,
         missed_steps: int,
         is_straggler: bool,
+        was_deferred: bool = False,
     ) -> None:
-        """Record the step counts in the first message of a contribution."""
+        """Record the step counts in the first message of a contribution.
+
+        Args:
+            was_deferred: Whether the divergence guard has deferred the worker's previous update.
+        """
         record = self.records.get(name)
         if record is None or record.incarnation != incarnation:
             # The contribution normally spans one sweep. If it has more steps than that allows, the worker was away.
@@ -149,7 +154,10 @@ class WorkerStepTracker:
         reserved = self._round_fraction + RESERVED_SWEEPS
         # The gap hides an absence if the worker is new to this server, or has since sent an empty contribution.
         is_late = gap > reserved or missed_steps > reserved * self._fastest_rate + MIN_WINDOW_STEPS
-        if is_late and self._clock > reserved and update_steps and not is_straggler:
+        if was_deferred:  # That is no absence, but the update still contains what an earlier absence has left.
+            if record.late_until > history[-1][0]:
+                record.late_until = self._clock + 1
+        elif is_late and self._clock > reserved and update_steps and not is_straggler:
             self._scale_late_update(name, update_steps, missed_steps)
         total_steps = max(total_steps, record.total_steps)
         if gap == 0 or (len(history) > 1 and history[-2][1] == total_steps):

@@ -141,7 +141,7 @@ class TopKAccumulator(RoundAccumulator):
 
     def _iter_updates_on_union(self, state: BucketSum, union: Indices) -> Iterator[Floats]:
         """Yield each worker's sparse update in `state`, padded with zeros to the coordinates in `union`."""
-        for slot in sorted(state.received):
+        for slot in state.included:
             update = np.zeros(union.size, np.float32)
             update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.decoded[slot]
             yield update
@@ -158,7 +158,7 @@ class TopKAccumulator(RoundAccumulator):
         bucket, wire_dtype = state.bucket, self.plan.wire_dtype
         assert state.weights is not None
         touched = np.zeros(bucket.size, np.bool_)
-        for slot in state.received:
+        for slot in state.included:
             touched[self._indices[bucket.index, slot] - bucket.start] = True
         union = np.flatnonzero(touched).astype(np.int64, copy=False) + bucket.start
         update = aggregate(state.weights, self._iter_updates_on_union(state, union), union.size)

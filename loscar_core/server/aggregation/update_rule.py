@@ -50,8 +50,8 @@ class BucketWeights:
     The tuples have one entry per update, in slot order.
 
     Attributes:
-        scales: Factor by which each update is multiplied first. It is 0 for an update that is discarded as too
-            large, below 1 after a long absence, and otherwise 1.
+        scales: Factor by which each update is multiplied first. It is 0 for an update that is
+            discarded, below 1 after a long absence, and otherwise 1.
         total_weight: Sum of the fourth powers of the speeds, including workers that did not contribute to this
             bucket; the number of workers for the plain mean.
         speeds: Each worker's speed relative to the fastest, in [0, 1], or None for the plain mean.
@@ -60,6 +60,7 @@ class BucketWeights:
         extrapolation_exponent: Power of the disagreement by which the result is lengthened, to make up for updates
             that point in different directions. With 0, the result is not lengthened.
         outer_step: The outer step that follows the weighted mean, or None.
+        deferred_slots: The contributions that the bucket leaves out for now. They have no entry in the other tuples.
     """
 
     scales: tuple[float, ...]
@@ -68,6 +69,7 @@ class BucketWeights:
     min_weight: float = 0.0
     extrapolation_exponent: float = 0.0
     outer_step: OuterStep | None = None
+    deferred_slots: tuple[int, ...] = ()
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:

@@ -12,7 +12,7 @@ from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
+from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
 from loscar_core.server.aggregation.outer_step import MatrixIndex, OuterStep
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, UPDATE_NORM_EXPONENT, BucketWeights
@@ -25,14 +25,13 @@ class ContributionWeighting:
     """Computes each worker's weight in the average from its recent speed, and gives diverging workers no weight.
 
     Args:
-        divergence_factor: How many times larger than usual an update must be to be discarded.
-        merge_precision: Relative error with which workers merge an average.
+        divergence_factor: How many times larger than usual an update must be to need a trial.
     """
 
-    def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout, merge_precision: float) -> None:
+    def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
         self.aggregation = config.aggregation_rule
         self.work = WorkerStepTracker()
-        self.guard = DivergenceGuard(divergence_factor, self.work, merge_precision)
+        self.guard = DivergenceGuard(divergence_factor)
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
         self._matrices = None if config.setting_without_outer_step else MatrixIndex(layout)
@@ -44,7 +43,7 @@ class ContributionWeighting:
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent work, leaving out workers whose updates are being discarded."""
-        steps = {name: self.work.recent_work(name) or 0.0 for name in workers if name not in self.guard.quarantined}
+        steps = {name: self.work.recent_work(name) or 0.0 for name in workers if not self.guard.is_quarantined(name)}
         total = sum(steps.values())
         return {name: count / total for name, count in steps.items() if count}
 
@@ -62,20 +61,23 @@ class ContributionWeighting:
             workers: Names of all workers that count in the round, including stragglers and recently absent workers.
                 A worker that only the previous server knew has an empty name.
             rms_by_worker: Root mean square of each contribution by worker name, in slot order; 0 if it has no values.
+
+        Returns:
+            The weights of the contributions that the guard does not defer.
         """
         if not bucket.is_buffer:
             selected = bucket.size * plan.count / self._num_parameters if plan.is_top_k else bucket.size
-            updates = {
-                name: size * self.work.stale_update_discount(name) for name, size in rms_by_worker.items() if size > 0
-            }
+            updates = {name: size * self.work.stale_update_discount(name) for name, size in rms_by_worker.items()}
             fraction = selected / self._num_parameters
             # A scattered selection samples all tensors in every round.
             coverage = fraction if plan.selection is SelectionKind.RANGE else selected / plan.count
-            self.guard.check_update_sizes(updates, workers, round(selected), fraction, coverage)
-        quarantined = self.guard.quarantined
-        trusted = [name for name in workers if name not in quarantined]
+            self.guard.check_updates(updates, len(workers), fraction, coverage, is_last=plan.kind.ends_training)
+        verdict = self.guard.verdict
+        suspects = {name for name in workers if verdict(name) is not Verdict.ACCEPT}
+        rms_by_worker = {name: size for name, size in rms_by_worker.items() if verdict(name) is not Verdict.DEFER}
+        trusted = [name for name in workers if name not in suspects]
         if self.aggregation is Aggregation.MEAN:
-            return BucketWeights(tuple(float(name not in quarantined) for name in rms_by_worker), max(1, len(trusted)))
+            return BucketWeights(tuple(float(name not in suspects) for name in rms_by_worker), max(1, len(trusted)))
 
         speeds = self._relative_speeds(trusted)
         for name, size in rms_by_worker.items():
@@ -87,9 +89,7 @@ class ContributionWeighting:
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
         return BucketWeights(
-            scales=tuple(
-                0.0 if name in quarantined else self.work.stale_update_discount(name) for name in rms_by_worker
-            ),
+            scales=tuple(0.0 if name in suspects else self.work.stale_update_discount(name) for name in rms_by_worker),
             total_weight=max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing)),
             speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
@@ -97,7 +97,7 @@ class ContributionWeighting:
             extrapolation_exponent=EXTRAPOLATION_EXPONENT
             if plan.kind is RoundKind.TRAIN and not plan.is_top_k
             else 0.0,
-            outer_step=self._plan_outer_step(plan, bucket, rms_by_worker.keys() - quarantined.keys()),
+            outer_step=self._plan_outer_step(plan, bucket, rms_by_worker.keys() - suspects),
         )
 
     def _plan_outer_step(self, plan: RoundPlan, bucket: Bucket, contributors: Collection[str]) -> OuterStep | None:

@@ -396,15 +396,18 @@ class Training(PhaseHandler):
             self._promote(straggler)
 
     def _handle_faulty_workers(self) -> None:
-        """Log whose updates are being discarded as too large, and disconnect the workers that have diverged."""
+        """Tell the workers whose updates are being discarded, and disconnect those that have diverged."""
         guard = self.aggregator.weighting.guard
+        by_name = self.members.names.by_name
         while guard.notices:
-            self.server.log(guard.notices.pop(0))
-        for name, quarantine in guard.quarantined.items():
-            member = self.members.names.by_name.get(name)
-            if member is not None and quarantine.has_diverged:
-                text = f"worker {name} has diverged: its updates were far too large for {quarantine.steps} steps"
-                self.server.reject_peer(member.peer, DivergedError(text))
+            name, text = guard.notices.pop(0)
+            self.server.log(text)
+            if name in by_name:
+                self.server.send(by_name[name], LogMessage(text, is_informational=not guard.is_quarantined(name)))
+        for name in guard.find_diverged():
+            if name in by_name:
+                text = f"worker {name} has diverged: its large updates keep making its loss much worse"
+                self.server.reject_peer(by_name[name].peer, DivergedError(text))
 
     def _report_slow_workers(self) -> None:
         """Log once for each worker that does so little of the work that it cannot speed up the run."""

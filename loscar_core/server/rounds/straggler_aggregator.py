@@ -197,9 +197,8 @@ class StragglerAggregator(Aggregator):
         if not accumulator.is_complete:
             return messages
         round_ = accumulator.plan.round
-        self.async_applied = {
-            incarnation: InclusionEntry(sync.replica.position.round, (1 << len(accumulator.buckets)) - 1, round_)
-        }
+        included = sum(any(bitmap) << index for index, bitmap in enumerate(accumulator.contributor_bitmaps()))
+        self.async_applied = {incarnation: InclusionEntry(sync.replica.position.round, included, round_)}
         sync.apply_async_update(accumulator.indexer, accumulator.progress, incarnation, self.async_applied[incarnation])
         accumulator.commit(term, sync.members.slots.roster)
         sync.replica.steps = self.replica.steps = max(sync.replica.steps, self.replica.steps)

@@ -20,7 +20,7 @@ from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
-from loscar_core.protocol.model_layout import DTYPE_EPSILON, Layout
+from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import (
     RoundKind,
@@ -32,6 +32,7 @@ from loscar_core.protocol.round_plan import (
 from loscar_core.selection.selectors import Indexer
 from loscar_core.server.aggregation.accumulator import RoundAccumulator, WeightFn
 from loscar_core.server.aggregation.aggregator import Aggregator
+from loscar_core.server.aggregation.divergence_guard import Verdict
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
@@ -87,8 +88,7 @@ class SyncAggregator(Aggregator):
         if self.residual is not None and residual is not None:
             self.residual[:] = residual
         self.members = members
-        merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
-        self.weighting = ContributionWeighting(config, limits.divergence_factor, layout, merge_precision)
+        self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._copies: list[list[_ArrayCopy]] = []  # The arrays of each copy in progress.
 
@@ -158,7 +158,9 @@ class SyncAggregator(Aggregator):
 
         def weigh(bucket: Bucket, sizes: Mapping[int, float]) -> BucketWeights:
             sizes_by_name = {names[slot]: size for slot, size in sizes.items()}
-            return self.weighting.compute_weights(plan, workers, stragglers, bucket, sizes_by_name)
+            weights = self.weighting.compute_weights(plan, workers, stragglers, bucket, sizes_by_name)
+            deferred = tuple(slot for slot in sizes if self.weighting.guard.verdict(names[slot]) is Verdict.DEFER)
+            return replace(weights, deferred_slots=deferred) if deferred else weights
 
         return weigh
 
@@ -226,6 +228,7 @@ class SyncAggregator(Aggregator):
             member.stats.overlap_steps = message.overlap_steps
             if message.samples_per_step and not self.config.split_work:
                 self.weighting.work.work_per_step[member.name] = message.samples_per_step
+            self.weighting.guard.on_contribution(member.name, member.incarnation, message)
             self.weighting.work.on_contribution(
                 member.name,
                 member.incarnation,
@@ -233,6 +236,7 @@ class SyncAggregator(Aggregator):
                 update_steps=message.update_steps,
                 missed_steps=message.missed_steps,
                 is_straggler=member.straggler_aggregator is not None,
+                was_deferred=self.weighting.guard.verdict(member.name) is Verdict.DEFER,
             )
         if not accumulator.add(member.slot, message):
             return False

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "4b3385e2e0a557e303ac68bf5c21da86def00ca3add417a4bb0ea8e639ac0af9"
+SHA256 = "82ce4229b61fdfb2e81d0c5dc5b77c9ffe92269359cf936a83442e3346384366"

@@ -58,6 +58,8 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 samples_per_step=message.samples_per_step,
                 run_steps=message.run_steps,
                 missed_steps=message.missed_steps,
+                loss=message.loss,
+                num_edits=message.num_edits,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case m.SnapshotChunk():
@@ -95,6 +97,8 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.samples_per_step,
         check_at_most(message.run_steps, "step count"),
         message.missed_steps,
+        message.loss if message.HasField("loss") else None,
+        message.num_edits,
     )
 
 

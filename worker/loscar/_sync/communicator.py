@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from loscar._sync.non_finite import NonFiniteGracePeriod
 from loscar._sync.prefetch import Prefetcher, can_prefetch, canonical_round_plan
 from loscar._sync.status import EngineStatus, TrafficCounters
 from loscar._sync.thread_mailbox import (
@@ -34,15 +35,17 @@ from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, empty_bfloat16
 from loscar._torch.indexing import PreparedSelection
+from loscar_core.errors import NonFiniteError
 from loscar_core.methods import MergeInput, Method, require_selection
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
-from loscar_core.protocol.messages import WorkerMessage
+from loscar_core.protocol.messages import Contribution, WorkerMessage
 from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import indexer_size
 from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.effects import (
     AggregateUpdate,
@@ -112,6 +115,7 @@ class Communicator:
         self._call_soon = call_soon
         self._call_later = call_later
         self._stats = stats
+        self._non_finite = NonFiniteGracePeriod(engine.layout.num_parameters)
         self._observer = observer
         self._selection_by_round: dict[int, PreparedSelection] = {}  # Only of the last round that has opened.
         self._prefetcher: Prefetcher | None = None
@@ -237,6 +241,9 @@ class Communicator:
         """Return copies of the global model's parameters and buffers, as flat float32 arrays."""
         return self._engine.replica.vector.copy(), self._engine.replica.buffers.copy()
 
+    def read_global_values(self, coordinates: slice) -> Floats:
+        return np.array(self._engine.replica.vector[coordinates])
+
     def free_global_model(self) -> None:
         """Free this worker's replica. Call this only after the connection has closed."""
         self.mailbox.run_end = None
@@ -297,15 +304,16 @@ class Communicator:
 
         def encode_and_send() -> None:
             engine = self._engine
-            messages = engine.make_contribution(
-                captured.announcement,
-                None if captured.values is None else captured.values.raw_values(),
-                engine.replica.buffers if captured.buffers is None else captured.buffers.values(),
-                captured.local_steps,
-                captured.overlap_steps,
-                captured.total_steps,
-                captured.samples_per_step,
-            )
+            try:
+                messages = self._make_contribution(captured)
+            except NonFiniteError as error:
+                trains_on = captured.announcement.plan.kind.is_regular and not self._stats.draining
+                if not (trains_on and self._non_finite.may_wait(self.status.name, captured.total_steps, error)):
+                    raise
+                messages = self._make_contribution(replace(captured, values=None, buffers=None))
+            else:
+                if captured.values is not None:
+                    self._non_finite.on_finite_values(indexer_size(captured.announcement.indexer))
             if messages is None:
                 on_rejected()
                 return
@@ -315,6 +323,20 @@ class Communicator:
             self.publish_status()
 
         self._call_after_copies(captured.host_copies, encode_and_send)
+
+    def _make_contribution(self, captured: LocalValues) -> Sequence[Contribution] | None:
+        engine = self._engine
+        engine.builder.loss = self._stats.losses.recent_mean()
+        engine.builder.num_edits = self._stats.num_edits
+        return engine.make_contribution(
+            captured.announcement,
+            None if captured.values is None else captured.values.raw_values(),
+            engine.replica.buffers if captured.buffers is None else captured.buffers.values(),
+            captured.local_steps,
+            captured.overlap_steps,
+            captured.total_steps,
+            captured.samples_per_step,
+        )
 
     def _call_after_copies(self, copies: Sequence[HostCopy], callback: Callable[[], None]) -> None:
         """Call `callback` once the copies are on the host and all earlier callbacks have run.
@@ -521,6 +543,7 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         global_steps=engine.progress.global_steps,
         step_offset=engine.builder.run_steps.offset,
         pending_workers=engine.progress.pending_workers,
+        has_peers=engine.replica.members > 1 or (engine.plan is not None and engine.plan.kind.is_async),
         traffic=TrafficCounters(
             engine.builder.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred
         ),

@@ -237,6 +237,7 @@ class ServerGroup:
         """Count an optimizer step, and ask the server to end the run once `max_steps` is reached."""
         stats = self.stats
         stats.steps += 1
+        stats.losses.steps_without_loss += 1
         for sync in self.model_syncs:
             sync.record_step()
         communicator = self.primary.communicator
@@ -290,6 +291,15 @@ class ServerGroup:
         copies = [call_on_io_thread(sync.communicator.copy_global_model) for sync in self.model_syncs]
         parameters, buffers = zip(*copies, strict=True)
         return _concatenate(parameters), _concatenate(buffers)
+
+    def read_global_values(self, start: int, stop: int) -> Floats:
+        """Return a copy of the global model's parameters at the coordinates from `start` to `stop`."""
+        parts = []
+        for index, sync in enumerate(self.model_syncs):
+            offset, _ = Shard(index, len(self.model_syncs)).coordinate_range(self.flat_model.layout.num_parameters)
+            coordinates = slice(max(0, start - offset), max(0, stop - offset))
+            parts.append(call_on_io_thread(partial(sync.communicator.read_global_values, coordinates)))
+        return _concatenate(parts)
 
     def final_model(self) -> tuple[Floats, Floats] | None:
         """Return the final global parameters and buffers, which must not be changed, or None if there are none."""

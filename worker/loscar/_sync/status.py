@@ -47,6 +47,7 @@ class EngineStatus(NamedTuple):
         global_steps: The run's step count, as last reported by the server.
         step_offset: The run's step count in the local model, minus the worker's own; None if it is unknown.
         pending_workers: Number of workers that the start or the end of the run still waits for.
+        has_peers: Whether other workers took part in the run at the last committed round.
     """
 
     name: str
@@ -62,6 +63,7 @@ class EngineStatus(NamedTuple):
     global_steps: int
     step_offset: int | None
     pending_workers: int
+    has_peers: bool
     traffic: TrafficCounters
 
     @property

@@ -10,7 +10,6 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -18,43 +17,77 @@ from loscar._sync.status import EngineStatus
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import WorkerReport
+from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
 from loscar_core.worker.run_steps import to_run_steps
 
 MAX_PENDING_LOSSES = 64
+LOSSES_PER_DEVICE_COPY = 4
 
 
 class LossMeter:
     """Averages the recent training losses without making either thread wait for a GPU.
 
     Attributes:
-        mean: Mean of the most recently collected losses, or None before the first.
+        mean: Mean of the losses between the last two calls of `update_mean` that had any, or None before the first.
+        steps_without_loss: Number of steps since the last loss was added.
     """
 
     def __init__(self) -> None:
         self.mean: float | None = None
+        self.steps_without_loss = 0
         self._pending: deque[Tensor | float] = deque(maxlen=MAX_PENDING_LOSSES)
         self._host_copy: HostCopy | None = None
+        self._unreported: deque[float] = deque(maxlen=MAX_PENDING_LOSSES)
+        self._recent: deque[float] = deque(maxlen=LOSS_WINDOW_STEPS)
+        self._lock = threading.Lock()
 
     def add(self, loss: Tensor | float) -> None:
         """Queue the loss of one step. A tensor is copied on its device, because CUDA graphs reuse its memory."""
+        self.steps_without_loss = 0
         self._pending.append(loss.detach().float().mean() if isinstance(loss, Tensor) else float(loss))
+        if isinstance(loss, Tensor) and not loss.is_cpu and len(self._pending) >= LOSSES_PER_DEVICE_COPY:
+            with self._lock:  # A copy that began only with the next contribution would be too late for it.
+                self._collect()
 
-    def collect(self) -> None:
-        """Start copying the queued losses to the host, and update `mean` if the copy is complete."""
-        if self._host_copy is None and self._pending:
-            # Take a fixed number, because the training thread may keep appending.
-            losses = [self._pending.popleft() for _ in range(len(self._pending))]
-            if not any(isinstance(loss, Tensor) for loss in losses):
-                self.mean = float(np.array(losses, np.float32).mean(dtype=float))
-                return
-            device = losses[-1].device if isinstance(losses[-1], Tensor) else torch.device("cpu")
-            tensors = [torch.as_tensor(loss, dtype=torch.float32, device=device) for loss in losses]
-            self._host_copy = HostCopy(len(losses), ArrayPool())
-            self._host_copy.add(torch.stack(tensors), slice(None))
+    def update_mean(self) -> None:
+        with self._lock:
+            self._collect()
+            if self._unreported:
+                self.mean = sum(self._unreported) / len(self._unreported)
+                self._unreported.clear()
+
+    def recent_mean(self) -> float | None:
+        """Return the mean of the last `LOSS_WINDOW_STEPS` losses, or None if the latest steps have reported none."""
+        with self._lock:
+            self._collect()
+            if not self._recent or self.steps_without_loss >= LOSS_WINDOW_STEPS // 2:
+                return None
+            return sum(self._recent) / len(self._recent)
+
+    def _collect(self) -> None:
+        """Start copying the queued losses to the host, and record those that have arrived."""
+        self._record_copy_if_ready()
+        if self._host_copy is not None or not self._pending:
+            return
+        # Take a fixed number, because the training thread may keep appending.
+        losses = [self._pending.popleft() for _ in range(len(self._pending))]
+        if not any(isinstance(loss, Tensor) and not loss.is_cpu for loss in losses):
+            self._record([float(loss) for loss in losses])
+            return
+        device = losses[-1].device if isinstance(losses[-1], Tensor) else torch.device("cpu")
+        tensors = [torch.as_tensor(loss, dtype=torch.float32, device=device) for loss in losses]
+        self._host_copy = HostCopy(len(losses), ArrayPool())
+        self._host_copy.add(torch.stack(tensors), slice(None))
+        self._record_copy_if_ready()
+
+    def _record_copy_if_ready(self) -> None:
         if self._host_copy is not None and self._host_copy.is_ready:
-            self.mean = float(self._host_copy.values().mean(dtype=float))
+            self._record(self._host_copy.values().tolist())
             self._host_copy = None
+
+    def _record(self, losses: list[float]) -> None:
+        self._unreported += losses
+        self._recent += losses
 
 
 class ProgressEstimator:
@@ -113,6 +146,7 @@ class TrainingStats:
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
         draining: Whether the worker has stopped training and waits for the end of the run.
         losses: The recent training losses.
+        num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
 
@@ -125,6 +159,7 @@ class TrainingStats:
         self.overhead_s = 0.0
         self.draining = False
         self.losses = LossMeter()
+        self.num_edits = 0
         self.batch_fingerprint = 0
         self._progress: ProgressEstimator | None = None  # Set when training starts.
         self._clock_at_run_start_s = 0.0
@@ -194,7 +229,7 @@ class TrainingStats:
     def make_report(self, status: EngineStatus, *, collect_losses: bool = True) -> WorkerReport:
         """Build the report for a heartbeat on the I/O thread. Without `collect_losses`, it repeats the last mean."""
         if collect_losses:
-            self.losses.collect()
+            self.losses.update_mean()
         traffic = status.traffic
         steps = self.steps
         return WorkerReport(

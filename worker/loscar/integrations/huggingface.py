@@ -217,9 +217,6 @@ class LoscarCallback(TrainerCallback):
         if "train_runtime" in kwargs["logs"]:  # Training has ended, possibly through early stopping.
             self._global_model_scope.close()
             self._finish()
-        loss = kwargs["logs"].get("loss")
-        if loss is not None and self.session is not None and self._gate is None:  # A gate reports computed losses.
-            self.session.report_loss(float(loss))
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._global_model_scope.close()  # The session's state contains the local model.

@@ -9,7 +9,6 @@ from typing import Any
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
-from torch import Tensor
 
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
@@ -111,10 +110,7 @@ class LoscarCallback(Callback):
         if trainer.global_step == self._optimizer_steps:  # gradients are being accumulated
             return
         self._optimizer_steps = trainer.global_step
-        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
-        # Lightning has divided the loss by the number of accumulated batches.
-        has_loss = isinstance(loss, Tensor) and self._gate is None  # A gate reports the losses that it has computed.
-        self.session.step(loss=loss * trainer.accumulate_grad_batches if has_loss else None)
+        self.session.step()
         if self._gate is None and self.session.finished:
             trainer.should_stop = True
 

@@ -178,7 +178,7 @@ class StatusHistory:
             trace = self._traces.setdefault(member.name, _Trace())
             trace.seen = MemberStatus()
         elif trace.seen.state != member.state and QUARANTINED in (trace.seen.state, member.state):
-            change = "is quarantined: its updates are far too large" if member.state == QUARANTINED else "has recovered"
+            change = "is quarantined: it may be diverging" if member.state == QUARANTINED else "has recovered"
             self._add_event(0.0, "suspended", member.name, f"{member.name} {change}")
         elif trace.seen.state != member.state and "suspended" in (trace.seen.state, member.state):
             change = (

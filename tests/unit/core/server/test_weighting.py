@@ -123,7 +123,7 @@ def test_status_and_log_show_work_fractions_and_a_quarantined_worker() -> None:
     members = build_status(workers.machine, workers.now).members
     assert [member.state for member in members] == ["active", "active", "quarantined"]
     assert [member.work_fraction for member in members] == pytest.approx([0.75, 0.25, 0])
-    assert any(notice.text.startswith("worker w2 sent an update") for notice in workers.logged(fx.LogLine))
+    assert any(notice.text.startswith("worker w2 may be diverging") for notice in workers.logged(fx.LogLine))
 
 
 def test_the_result_does_not_depend_on_the_order_of_arrival() -> None:

@@ -1,0 +1,144 @@
+"""Observes two things that a training loop does not tell the session: its loss, and edits of its weights.
+
+The server's divergence guard judges a large update by the loss that follows it, unless the loop has changed the weights
+on purpose. This module runs in the training thread.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from loscar._torch.backward_pass import is_in_backward
+from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
+from loscar._torch.patches import Patches
+from loscar._torch.private_api import disable_dynamo
+
+MAX_PASSES_PER_STEP = 4096
+MIN_STEPS_BETWEEN_EDITS = 32
+"""More frequent edits are a part of the loop's steps, such as clamping."""
+
+MAX_EDIT_FACTOR = 3.0
+"""If each of n workers multiplies a weight by m in turn, the global model's grows by (1 + (m - 1) / n)ⁿ. That is near m
+for a small m, but grows exponentially with a large one."""
+
+MIN_SCALED_MAGNITUDE = 0.01
+
+
+class BackwardLossObserver:
+    """Takes the loss of each step from the scalars that the loop backpropagates, without waiting for a GPU."""
+
+    def __init__(self) -> None:
+        self._losses: list[Tensor] = []
+        self._scale: Tensor | None = None
+        self._patches = Patches()
+        self._thread_id = threading.get_ident()
+
+    def start(self) -> None:
+        # This function lies below `torch.autograd.backward`, so it does not see the passes that a `LoopGate` skips.
+        self._patches.replace(torch.autograd, "_engine_run_backward", self._on_backward)
+        self._patches.replace(GradScaler, "scale", self._on_scale)
+        self._patches.replace(GradScaler, "update", self._on_scaler_update)
+
+    def close(self) -> None:
+        self._patches.close()
+        self._losses.clear()
+
+    def pop_loss(self) -> Tensor | None:
+        """Return the sum of the losses since the last call, which is the loss of a step with accumulated gradients."""
+        self._thread_id = threading.get_ident()  # A loop may run in another thread than the call of `join`.
+        losses, self._losses = self._losses, []
+        if len(losses) <= 1:
+            return losses[0] if losses else None
+        return torch.stack([loss.to(losses[0].device, torch.float32) for loss in losses]).sum()
+
+    @disable_dynamo
+    def _on_backward(self, run: Callable[..., Any], outputs: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
+        # `autograd.grad` does not accumulate, and reentrant checkpointing runs passes inside of a pass.
+        is_training = (
+            kwargs.get("accumulate_grad") and threading.get_ident() == self._thread_id and not is_in_backward()
+        )
+        if is_training and len(self._losses) < MAX_PASSES_PER_STEP:
+            for output in outputs:
+                if type(output) is Tensor and output.numel() == 1 and output.is_floating_point():
+                    loss = output.detach().reshape(())
+                    self._losses.append(loss if self._scale is None else loss / self._scale)
+            self._scale = None
+        return run(outputs, *args, **kwargs)
+
+    @disable_dynamo
+    def _on_scale(self, scale: Callable[..., Any], scaler: GradScaler, outputs: Any) -> Any:
+        if scaler.is_enabled() and isinstance(outputs, Tensor) and threading.get_ident() == self._thread_id:
+            self._scale = scale(scaler, torch.ones((), device=outputs.device))  # `get_scale` would wait for the GPU.
+        return scale(scaler, outputs)
+
+    def _on_scaler_update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        self._losses.clear()  # They are left if the scaler has omitted the step.
+        update(*args, **kwargs)
+
+
+def find_enlargement(before: Tensor, after: Tensor) -> float | None:
+    """Return the factor if `after` is a much larger multiple of `before`. Both are float32 of shape (n,)."""
+    # Training alone can multiply values that are close to zero within one round.
+    if not before.square().mean() > MIN_SCALED_MAGNITUDE**2 or not torch.cosine_similarity(before, after, 0) > 0.9:
+        return None
+    factor = float(after.norm() / before.norm())
+    return factor if MAX_EDIT_FACTOR < factor < math.inf else None
+
+
+class EditObserver:
+    """Notices when the loop writes to parameters between two optimizer steps, unless it does so all the time.
+
+    Merges write to the flat tensors and leave the parameters' version counters alone, as writes through `.data` do.
+
+    Args:
+        on_edit: Called before an optimizer step, with the indices of the parameters that were edited.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[Tensor],
+        trains_model: Callable[[Optimizer], bool],
+        on_edit: Callable[[list[int]], None],
+    ) -> None:
+        self._parameters = parameters
+        self._trains_model = trains_model
+        self._on_edit = on_edit
+        self._versions: list[int] | None = None
+        self._steps = 0
+        self._edited_at = [-MIN_STEPS_BETWEEN_EDITS] * len(parameters)
+
+    def start(self) -> None:
+        pre_step_hook.add_listener(self._before_step)
+        post_step_hook.add_listener(self._after_step)
+
+    def close(self) -> None:
+        pre_step_hook.remove_listener(self._before_step)
+        post_step_hook.remove_listener(self._after_step)
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if self._trains_model(optimizer):
+            self._steps += 1
+            self._versions = [parameter._version for parameter in self._parameters]
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        if self._versions is None or not self._trains_model(optimizer):
+            return
+        versions = [parameter._version for parameter in self._parameters]
+        if versions == self._versions:
+            return
+        edited = []
+        for index, (old, new) in enumerate(zip(self._versions, versions, strict=True)):
+            if old != new:
+                if self._steps - self._edited_at[index] >= MIN_STEPS_BETWEEN_EDITS:
+                    edited.append(index)
+                self._edited_at[index] = self._steps
+        if edited:
+            self._on_edit(edited)
