@@ -65,7 +65,7 @@ class SimulatedNetwork:
     def connect(self, worker: SimulatedWorker) -> None:
         """Open a new stream for `worker` and send its `Hello`."""
         worker.peer = next(self._peer_ids)
-        worker.messages_in_flight = 0
+        worker.outbox_empty_s = None
         self._streams[worker.peer] = worker
         self.send_to_server(worker, worker.session.engine.make_hello())
 
@@ -152,9 +152,25 @@ class SimulatedNetwork:
 
     def _send_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage, size: int) -> None:
         arrival_s = worker.downlink.send(self._events.now, size)
-        if not isinstance(message, HeartbeatReply):
-            worker.messages_in_flight += 1
         self._events.call_at(arrival_s, partial(self._on_arrival_at_worker, worker, peer, message))
+        if isinstance(message, HeartbeatReply):
+            return
+        # A real outbox is empty once its messages are on the link. Waiting for their arrival would leave the link idle
+        # between the chunks of a snapshot, and count rounds that are in flight as a backlog.
+        sent_s = max(self._events.now, arrival_s - worker.downlink.model.spec.delay_s)
+        if worker.outbox_empty_s is None:
+            self._events.call_at(sent_s, partial(self._check_outbox, worker, peer))
+        worker.outbox_empty_s = sent_s
+
+    def _check_outbox(self, worker: SimulatedWorker, peer: int) -> None:
+        """Tell the server that a worker's outbox is empty, or check again after the messages that were added."""
+        if worker.peer != peer or peer not in self._streams or worker.outbox_empty_s is None:
+            return
+        if worker.outbox_empty_s > self._events.now:
+            self._events.call_at(worker.outbox_empty_s, partial(self._check_outbox, worker, peer))
+            return
+        worker.outbox_empty_s = None
+        self.apply_effects(self._server.on_outbox_empty(peer, self._events.now))
 
     def _on_arrival_at_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage) -> None:
         deliver = partial(self._deliver_to_worker, worker, peer, message)
@@ -164,10 +180,6 @@ class SimulatedNetwork:
         if worker.peer != peer:
             return
         worker.session.receive(message)
-        if not isinstance(message, HeartbeatReply):
-            worker.messages_in_flight -= 1
-            if worker.messages_in_flight == 0 and peer in self._streams:
-                self.apply_effects(self._server.on_outbox_empty(peer, self._events.now))
         self._on_delivery(worker)
 
     def _on_closed(self, worker: SimulatedWorker, peer: int) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from loscar.round_record import RoundRecord
@@ -83,14 +84,24 @@ class SimulationPlan:
     @property
     def sizes(self) -> TransferSizes:
         """The size limits by which the server and the workers split the model's values for averaging and sending."""
-        return TransferSizes() if self.limits is None else self.limits.sizes
+        return self.server_limits.sizes
 
     @property
     def server_limits(self) -> ServerLimits:
-        """The server's limits and timeouts: those given in `limits`, or defaults that wait for all workers."""
-        if self.limits is not None:
-            return self.limits
-        return ServerLimits(min_workers=self.workers, max_workers=self.workers, worker_timeout_s=60.0, heartbeat_s=2.0)
+        """The server's limits and timeouts: those given in `limits`, or defaults that wait for all workers.
+
+        The chunks of a snapshot keep their size on the link, whatever `payload_scale` is. Rounds pass only between two
+        chunks, so a worker that got a scaled-up model in one chunk would fall behind and download it again, forever.
+        """
+        limits = self.limits or ServerLimits(
+            min_workers=self.workers, max_workers=self.workers, worker_timeout_s=60.0, heartbeat_s=2.0
+        )
+        sizes = replace(
+            limits.sizes,
+            snapshot_chunk_size=math.ceil(limits.sizes.snapshot_chunk_size / self.payload_scale),
+            min_snapshot_chunk_size=math.ceil(limits.sizes.min_snapshot_chunk_size / self.payload_scale),
+        )
+        return replace(limits, sizes=sizes)
 
     def __post_init__(self) -> None:
         for name in ("links", "step_s", "batch_sizes", "devices"):

@@ -40,7 +40,8 @@ class SimulatedWorker:
         step_s: Virtual duration of one optimizer step.
         processor: The core that encodes and decodes the worker's messages.
         peer: ID of the worker's stream at the server. None while the worker is disconnected.
-        messages_in_flight: Messages from the server that have not arrived yet, not counting heartbeat replies.
+        outbox_empty_s: Virtual time at which the server's last queued message for this worker will have been sent. None
+            if no message is queued.
         waiting_since_s: Virtual time since which training has been blocked by a round. None if it is not blocked.
         died_s: Elapsed time of the run when churn killed the worker.
     """
@@ -55,7 +56,7 @@ class SimulatedWorker:
     flat_model: FlatModel
     processor: Processor
     peer: int | None = None
-    messages_in_flight: int = 0
+    outbox_empty_s: float | None = None
     waiting_since_s: float | None = None
     alive: bool = True
     died_s: float = 0.0

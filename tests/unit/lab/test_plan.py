@@ -7,6 +7,7 @@ import re
 import shlex
 import textwrap
 import tracemalloc
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -42,6 +43,9 @@ from loscar_lab.plan.run_estimator import (
 )
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS
 from loscar_lab.simulator.network import FRAME_BYTES
+from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan
+from loscar_lab.simulator.simulator import Simulation
+from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_lab.speedup import expected_speedup
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
@@ -358,3 +362,30 @@ def test_plan_predicts_no_more_values_per_second_than_the_cpus_can_average(worke
     costs = DEFAULT_CPU_COSTS
     expected_ns = costs.worker_ns + workers * costs.server_ns_per_contribution + costs.outer_step_ns
     assert 1e9 * (estimate.round_s - group.step_s) / estimate.coordinates == pytest.approx(expected_ns, rel=0.05)
+
+
+class LateJoinerSimulation(Simulation):
+    """A simulation whose second worker starts while the run is under way."""
+
+    def _start_worker(self, worker: SimulatedWorker) -> None:
+        self._events.call_later(10.0 * worker.index, partial(super()._start_worker, worker))
+
+
+@pytest.mark.parametrize("link", ["rate=40mbit", "rtt=300ms,rate=40mbit"])
+def test_simulated_worker_downloads_a_large_model_once_while_rounds_go_on(link: str) -> None:
+    """A real server queues the next chunk when the previous one has left, and sends rounds between the chunks."""
+    size, proxy_size = 20_000_000, 8192
+    plan = SimulationPlan(
+        run_estimator._ProxyTask(proxy_size, 2, identical_models=False),
+        RunConfig(duration_s=45, density=1 / 32, wire_dtype=WireDtype.INT2, sync_interval_s=0.3),
+        2,
+        (LinkSpec.parse("rate=1gbit"), LinkSpec.parse(link)),
+        (0.5, 0.5),
+        limits=ServerLimits(min_workers=1, start_delay_s=0.0),
+        payload_scale=size / proxy_size,
+    )
+    merges: list[SimulatedMerge] = []
+    LateJoinerSimulation(plan, on_merge=merges.append).run()
+    own = [merge for merge in merges if merge.worker == 1 and merge.record.kind == "train" and merge.record.steps]
+    assert own, "the worker takes part before the run ends"
+    assert 4 * size < own[-1].wire_down < 2 * 4 * size
