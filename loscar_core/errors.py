@@ -239,7 +239,7 @@ class SupersededError(LoscarError):
     summary = "a newer worker took over the name"
     exit_code = 15
     grpc_status = "ABORTED"
-    hint = "another process resumed from this worker's checkpoint: run only one process per checkpoint"
+    hint = "another process resumed from this worker's checkpoint: save each worker's state in a file of its own"
 
 
 class ReplicaDivergedError(LoscarError):

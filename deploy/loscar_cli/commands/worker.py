@@ -129,6 +129,7 @@ def run_command(args: Namespace) -> int:
     from loscar._attach.script_report import FinalModelRecord
     from loscar_cli.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
     from loscar_cli.script_result import log_final_model, resolve_model_path
+    from loscar_proto.system.claims import try_claim
     from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
     from loscar_proto.system.signals import ShutdownSignalHandler
 
@@ -145,6 +146,11 @@ def run_command(args: Namespace) -> int:
     join_options["run_name"] = options.reject_empty("--run-name", args.run_name)
     network = options.read_dataclass_options(WorkerOptions, args, *NETWORK_OPTIONS)
     network |= {"tls_ca": None if args.tls_ca is None else str(args.tls_ca), "insecure": args.insecure}
+    if not try_claim(Path.cwd(), repr(args.command)):
+        log.info(
+            "another worker runs this command in the same directory. The checkpoints of Transformers and Lightning are "
+            "kept apart; if the script saves other files, give each worker its own path for them"
+        )
     with tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True) as temp_dir:
         joined_marker = Path(temp_dir) / "joined"
         attach_config = {

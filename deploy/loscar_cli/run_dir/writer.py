@@ -98,7 +98,7 @@ class RunDirectory:
             if value is not None and name not in omitted
         }
         with _wrap_write_error(self.config):
-            write_atomic(self.config, tomli_w.dumps(settings))
+            write_atomic(self.config, tomli_w.dumps(settings), is_shared=True)
 
     def append_evaluation(self, line: dict[str, Any]) -> None:
         with _wrap_write_error(self.evaluations):

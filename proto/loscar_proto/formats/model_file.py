@@ -61,7 +61,7 @@ def save_model(
     buffers: Floats,
     end_marker: str = "",
     *,
-    temp_path: Path | None = None,
+    is_shared: bool = False,
 ) -> None:
     """Write a model atomically. Equal models produce identical files.
 
@@ -71,7 +71,7 @@ def save_model(
         vector: Flat float32 parameters in the layout's order.
         buffers: Flat float32 buffers in the layout's order.
         end_marker: For a final model, the run's ID and restart counter in hexadecimal; otherwise empty.
-        temp_path: The file that is written and then renamed to `path`. The default is safe for one writer at a time.
+        is_shared: Whether other processes, such as the other workers, may write `path` at the same time.
     """
     # Write the widest dtypes first, so that every tensor is aligned.
     tensors = sorted(
@@ -85,7 +85,7 @@ def save_model(
     metadata = {"format": "pt"}  # Hugging Face's `from_pretrained` rejects other formats.
     if end_marker:
         metadata[_END_MARKER_KEY] = end_marker
-    with open_atomic(path, temp_path=temp_path) as file:
+    with open_atomic(path, is_shared=is_shared) as file:
         file.write(
             encode_safetensors_header(((spec.name, _file_dtype(spec), spec.shape) for spec, _ in tensors), metadata)
         )

@@ -11,6 +11,7 @@ from io import FileIO
 from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
+from uuid import uuid4
 
 from loscar_core.errors import ResourceError
 from loscar_proto.system.files import replace_file
@@ -19,7 +20,7 @@ log = logging.getLogger("loscar")
 
 
 @contextlib.contextmanager
-def open_atomic(path: Path, *, mode: int = 0o666, temp_path: Path | None = None) -> Iterator[BinaryIO]:
+def open_atomic(path: Path, *, mode: int = 0o666, is_shared: bool = False) -> Iterator[BinaryIO]:
     """Open a temporary file for writing, and sync it and rename it to `path` when the block exits.
 
     On any failure the temporary file is removed and `path` is left untouched. A device such as /dev/null is written to
@@ -27,7 +28,8 @@ def open_atomic(path: Path, *, mode: int = 0o666, temp_path: Path | None = None)
 
     Args:
         mode: Permissions before the umask is applied. On Windows, the file inherits those of its directory.
-        temp_path: Temporary path on the same file system. The default, PATH.part, is safe for one writer at a time.
+        is_shared: Whether other processes may write `path` at the same time. Otherwise the temporary file is always
+            PATH.part, so that the next write removes what a killed process has left.
 
     Raises:
         OSError: The file cannot be written.
@@ -36,7 +38,7 @@ def open_atomic(path: Path, *, mode: int = 0o666, temp_path: Path | None = None)
         with path.open("wb", buffering=0) as device:
             yield cast(BinaryIO, device)
         return
-    temp_path = temp_path or path.with_name(path.name + ".part")
+    temp_path = path.with_name(f"{path.name}.{uuid4().hex}.part" if is_shared else f"{path.name}.part")
     flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0) | os.O_TRUNC
     try:
         with open(os.open(temp_path, flags, mode), "wb") as file:
@@ -50,9 +52,9 @@ def open_atomic(path: Path, *, mode: int = 0o666, temp_path: Path | None = None)
         raise
 
 
-def write_atomic(path: Path, content: bytes | str) -> None:
-    """Write a file atomically, encoding text as UTF-8. Raises `OSError` on failure."""
-    with open_atomic(path) as file:
+def write_atomic(path: Path, content: bytes | str, *, is_shared: bool = False) -> None:
+    """Write a file with `open_atomic`, encoding text as UTF-8. Raises `OSError` on failure."""
+    with open_atomic(path, is_shared=is_shared) as file:
         file.write(content.encode() if isinstance(content, str) else content)
 
 

@@ -77,12 +77,17 @@ def sync_directory(directory: Path) -> None:
 
 
 def lock_exclusively(descriptor: int) -> None:
-    """Lock an open file until it is closed. Does nothing on Windows, where the server does not run.
+    """Lock an open file until it is closed.
 
     Raises:
-        OSError: Another process holds the lock.
+        OSError: Another process holds the lock (BlockingIOError, or PermissionError on Windows), or the file system has
+            no locks.
     """
     if sys.platform != "win32":
         import fcntl
 
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    elif os.name == "nt":
+        import msvcrt
+
+        msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)

@@ -33,7 +33,7 @@ from loscar._attach.model_discovery import (
     trainable_parameters,
 )
 from loscar._attach.schedule_check import ScheduleCutOffCheck
-from loscar._attach.trainer_loops import is_tuning
+from loscar._attach.trainer_loops import is_tuning, separate_trainer_checkpoints
 from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
@@ -233,6 +233,7 @@ class AttachContext:
             )
         if self._splitter is not None:
             self._splitter.require_shuffled_loader()
+        separate_trainer_checkpoints(self._options.get("name"))
         # A GAN's critic may be frozen while the generator takes the first step.
         frozen = [
             p

@@ -9,7 +9,6 @@ import tempfile
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from uuid import uuid4
 
 from loscar._attach.script_report import FinalModelRecord
 from loscar._sync.server_group import ServerGroup
@@ -65,9 +64,8 @@ class FinalModelWriter:
         vector, buffers = final or (model.read_parameters(), model.read_buffers())
         end_marker = self._servers.status.end_marker if final else ""
         target = path or _create_new_file(directory)
-        temp_path = target.with_name(f"{target.name}.{uuid4().hex}.part")  # Workers may have the same --save-model.
         try:
-            save_model(target, model.layout, vector, buffers, end_marker, temp_path=temp_path)
+            save_model(target, model.layout, vector, buffers, end_marker, is_shared=True)
         except BaseException:
             if path is None:
                 target.unlink()

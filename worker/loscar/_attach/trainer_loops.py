@@ -23,6 +23,7 @@ from loscar._attach.loop import Loop, RunBackward, ScriptHistory
 from loscar._attach.output_replay import CallSite
 from loscar._attach.side_effects import DataFlowTracker, ModuleState
 from loscar._attach.work_splitting import MicroBatch
+from loscar._shared_paths import claim_output_dir, separate_lightning_checkpoints
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
@@ -34,20 +35,38 @@ STATE_CHECK_PASSES = 3
 """Number of first computed passes in which the worker looks for a tensor that one pass leaves to the next."""
 
 
-def find_trainer_loop(session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> Loop | None:
-    """Return the loop of the calling trainer, or None if there is none whose `training_step` can be skipped."""
+def _calling_trainers() -> tuple[Any, Any]:
+    """Return the innermost calling trainer as the pair (of Transformers, of Lightning), with None for the other."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         trainer = frame.f_locals.get("self") if "self" in frame.f_code.co_varnames else None
         packages = {cls.__module__.partition(".")[0] for cls in type(trainer).__mro__ if cls.__name__ == "Trainer"}
         if "transformers" in packages and "training_loop" in frame.f_code.co_name:
-            return _TransformersLoop(trainer, session, optimizer, patches, history)
-        if trainer is not None and packages & LIGHTNING_PACKAGES:
-            module = trainer.lightning_module
-            # Otherwise `training_step` takes the optimizer steps or loads the batches, and every machine must do that.
-            if module.automatic_optimization and "dataloader_iter" not in module.training_step.__code__.co_varnames:
-                return _LightningLoop(trainer, session, optimizer, patches, history)
-            return None
+            return trainer, None
+        if packages & LIGHTNING_PACKAGES:
+            return None, trainer
+    return None, None
+
+
+def find_trainer_loop(session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> Loop | None:
+    """Return the loop of the calling trainer, or None if there is none whose `training_step` can be skipped."""
+    transformers, lightning = _calling_trainers()
+    if transformers is not None:
+        return _TransformersLoop(transformers, session, optimizer, patches, history)
+    if lightning is not None:
+        module = lightning.lightning_module
+        # Otherwise `training_step` takes the optimizer steps or loads the batches, and every machine must do that.
+        if module.automatic_optimization and "dataloader_iter" not in module.training_step.__code__.co_varnames:
+            return _LightningLoop(lightning, session, optimizer, patches, history)
     return None
+
+
+def separate_trainer_checkpoints(name: str | None) -> None:
+    """Make the calling trainer, if any, save to a directory that no other worker uses. `name` is the worker's."""
+    transformers, lightning = _calling_trainers()
+    if transformers is not None:
+        transformers.args.output_dir = claim_output_dir(transformers.args, name)
+    if lightning is not None:
+        separate_lightning_checkpoints(lightning, name)
 
 
 def is_tuning() -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from loscar._join import internal_join_options, join
+from loscar._join import default_name, internal_join_options, join
 from loscar._runner.checkpoint import (
     StatefulObserver,
     WorkerCheckpointer,
@@ -26,6 +26,7 @@ from loscar._runner.checkpoint import (
 )
 from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar._runner.trainer import Trainer
+from loscar._shared_paths import claim_file
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.indexing import GPU_DEVICE_TYPES
 from loscar.network_options import NetworkOptions
@@ -181,6 +182,9 @@ def run_worker(
     _check_outputs(options)
     if options.threads is not None:
         torch.set_num_threads(options.threads)
+    if options.checkpoint is not None:
+        given_name = None if options.name == default_name() else options.name
+        options = replace(options, checkpoint=claim_file(options.checkpoint, given_name))
     saved = load_worker_checkpoint(options.checkpoint)
     end_marker = b"" if saved is None else bytes.fromhex(saved.get("end_marker", ""))
     if end_marker:
@@ -244,7 +248,9 @@ def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -
         with _output_path(options, "save_model") as path:
             values = session.copy_local_values()
             num_parameters = values.size - session.layout.buffer_size
-            save_model(path, session.layout, values[:num_parameters], values[num_parameters:], end_marker)
+            save_model(
+                path, session.layout, values[:num_parameters], values[num_parameters:], end_marker, is_shared=True
+            )
         log.info("saved the model in %s", path)
     # Replace the checkpoint only after the model is saved, because it may hold the only other copy.
     if end_marker and options.checkpoint is not None:

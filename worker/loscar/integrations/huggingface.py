@@ -15,13 +15,14 @@ from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 from typing_extensions import Self
 
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
 from loscar._join import join
 from loscar._runner.checkpoint import save_worker_checkpoint
+from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
 from loscar_core.errors import ConfigError
@@ -41,6 +42,7 @@ class LoscarCallback(TrainerCallback):
     The trainer evaluates and saves the global model rather than this worker's local model. With
     `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved. Each
     checkpoint also gets a file `loscar.pt`, with which `train(resume_from_checkpoint=True)` resumes as the same worker.
+    If another worker uses the same `output_dir`, the callback changes it to a subdirectory such as `_worker-2`.
 
     If the server was started with `--split-work`, the workers share the trainer's own steps, data order and schedule,
     and each computes only some of the micro-batches. Otherwise each worker shuffles the data in a different order, and
@@ -91,6 +93,7 @@ class LoscarCallback(TrainerCallback):
         self._stopped = False  # Whether this worker has taken its last step.
         self._start = 0, 0.0  # The trainer's step and the run's progress at the time of joining.
         self._bar: tqdm[Any] | None = None
+        self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
 
     @property
     def progress(self) -> float | None:
@@ -108,6 +111,15 @@ class LoscarCallback(TrainerCallback):
         if self.session is not None:
             self.session.__exit__(exc_type, error, traceback)
 
+    def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        # `train` looks for a checkpoint before the next callback. A worker that has none starts from another worker's.
+        own = claim_output_dir(args, self._options.get("name"))
+        shared = Path(args.output_dir or ".")
+        directories = filter(Path.is_dir, (Path(own), shared, *sorted(shared.glob(f"{WORKER_DIR_PREFIX}*"))))
+        source = next(filter(get_last_checkpoint, directories), Path(own))
+        args.output_dir = own if source == Path(own) else str(source)
+        self._own_dirs[args.output_dir] = own
+
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
@@ -117,6 +129,7 @@ class LoscarCallback(TrainerCallback):
         self._global_model_scope.close()
         if self.session is not None:
             self.session.close()
+        args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, self._options.get("name"))
         saved, self._initial_state = self._initial_state, None
         file = _checkpoint_dir(args, state) / STATE_FILE
         if saved is None and state.global_step and file.exists():

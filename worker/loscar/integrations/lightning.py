@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext
+from pathlib import Path
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
@@ -13,9 +15,13 @@ from lightning.pytorch.trainer.states import TrainerFn
 from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
 from loscar._join import join
+from loscar._shared_paths import on_first_rank, separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
 from loscar_core.errors import ConfigError
+from loscar_proto.system.claims import try_claim
+
+log = logging.getLogger("loscar.worker")
 
 
 class LoscarCallback(Callback):
@@ -27,7 +33,8 @@ class LoscarCallback(Callback):
 
     The trainer validates and saves the global model rather than this worker's local model, except that
     `save_weights_only=True` saves the local model. Checkpoints include the session's state, so
-    `Trainer.fit(ckpt_path=...)` resumes as the same worker.
+    `Trainer.fit(ckpt_path=...)` resumes as the same worker. If another worker writes the same checkpoint files, this
+    worker's go to a subdirectory such as `_worker-2`.
 
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
@@ -91,7 +98,8 @@ class LoscarCallback(Callback):
             )
         if self._splitter is not None:
             self._splitter.require_shuffled_loader()
-        state, self._initial_state = self._initial_state, None
+        state = self._own_state(trainer, separate_lightning_checkpoints(trainer, self._options.get("name")))
+        self._initial_state = None
         owners = (pl_module, getattr(trainer, "datamodule", None))
         metadata = dataset_metadata(trainer.train_dataloader)
         metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
@@ -102,6 +110,24 @@ class LoscarCallback(Callback):
         if self._gate is not None:
             self._patches.callback(self._gate.close)
         trainer.should_stop = trainer.should_stop or self.session.finished
+
+    def _own_state(self, trainer: Trainer, own_dirs: Mapping[Path, Path]) -> Mapping[str, Any] | None:
+        """Return the session state to resume from, which is not in the loaded checkpoint if that is another worker's.
+
+        Args:
+            own_dirs: This worker's replacement for each checkpoint directory that another worker uses.
+        """
+        if trainer.ckpt_path is None or "://" in str(trainer.ckpt_path):
+            return self._initial_state
+        loaded = Path(trainer.ckpt_path)
+        own_dir = own_dirs.get(loaded.parent.resolve())
+        if own_dir is None and on_first_rank(trainer.world_size, lambda: try_claim(loaded.parent, loaded.name)):
+            return self._initial_state
+        if own_dir is None or not (own_dir / loaded.name).exists():
+            log.warning("%s belongs to another worker, so this worker joins as a new one", loaded)
+            return None
+        checkpoint = trainer.strategy.checkpoint_io.load_checkpoint(own_dir / loaded.name)
+        return checkpoint.get("callbacks", {}).get(self.state_key) or None
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import zlib
 from pathlib import Path
 
@@ -95,8 +94,7 @@ def _load_pixels(root: Path, split: str, paths: list[Path]) -> NDArray[np.uint8]
         # Copy on write: torch needs a writable array, and the file must not change.
         return np.asarray(np.load(cache_path, mmap_mode="c"))
     pixels = decode_images(paths)
-    temp_path = cache_path.with_suffix(f".{os.getpid()}.part")  # Other workers may be writing too.
-    with contextlib.suppress(OSError), open_atomic(cache_path, temp_path=temp_path) as file:  # Caching is optional.
+    with contextlib.suppress(OSError), open_atomic(cache_path, is_shared=True) as file:  # Caching is optional.
         np.save(file, pixels)
     return pixels
 

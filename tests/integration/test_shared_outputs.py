@@ -1,0 +1,126 @@
+"""Tests that workers with the same output paths save and resume without overwriting each other."""
+
+from __future__ import annotations
+
+import errno
+import re
+import signal
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+from paths import HARNESS
+from processes import Process, Processes, descendants, kill_tree, status_of, wait_until
+from safetensors.numpy import load_file
+
+from loscar_proto.system import claims
+from loscar_proto.system.atomic_files import open_atomic
+
+
+def test_tasks_with_one_checkpoint_path_resume_as_themselves(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server("--min-workers", "1")
+    directory = tmp_path / "shared"
+    directory.mkdir()
+
+    def start(name: str) -> Process:
+        flags = ["--task", "steady_task:Steady", "--step-time", "20ms", "--server", server.address, "--name", name]
+        flags += ["--checkpoint", str(directory / "state.pt"), "--save-model", str(directory / "model.safetensors")]
+        worker = processes.loscar("worker", *flags, cwd=HARNESS, TRACE=str(tmp_path / "trace"))
+        worker.wait_for_output("joined run")
+        return worker
+
+    workers = [start("a"), start("b")]
+    for worker in workers:
+        worker.signal(signal.SIGTERM)
+    assert [worker.wait() for worker in workers] == [0, 0]
+    workers = [start("b"), start("a")]
+    assert f"b resumes from {directory / 'state.worker-b.pt'}" in workers[0].err
+    assert f"a resumes from {directory / 'state.pt'}" in workers[1].err
+    server.end_run()
+    assert [worker.wait() for worker in workers] == [0, 0]
+    assert load_file(directory / "model.safetensors")
+
+
+def test_simultaneous_writers_of_a_shared_file_both_succeed(tmp_path: Path) -> None:
+    path = tmp_path / "model"
+    with open_atomic(path, is_shared=True) as slow:
+        slow.write(b"slow")
+        with open_atomic(path, is_shared=True) as fast:
+            fast.write(b"the fast one")
+        assert path.read_bytes() == b"the fast one"
+    assert path.read_bytes() == b"slow"
+
+
+@pytest.mark.slow
+def test_claim_ends_with_its_process_and_is_not_inherited(
+    processes: Processes, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    """The processes of a data loader are forked, and outlive a worker that is killed."""
+    directory = tmp_path / "shared"
+    script = f"""
+import os, pathlib, signal
+from loscar_proto.system.claims import try_claim
+assert try_claim(pathlib.Path({str(directory)!r}), "state")
+if os.fork() == 0:
+    print("forked", flush=True)
+signal.pause()
+"""
+    owner = processes.python("-c", script)
+    owner.wait_for_output("forked")
+    (child,) = descendants(owner.pid)
+    request.addfinalizer(child.kill)
+    assert not claims.try_claim(directory, "state")
+    assert claims.try_claim(directory, "another state")
+    owner.popen.kill()
+    owner.wait()
+    assert claims.try_claim(directory, "state")
+
+
+def test_name_counts_as_free_on_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr(claims, "lock_exclusively", fail)
+    assert claims.try_claim(tmp_path, "state")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("is_attached", [False, True], ids=["callback", "unchanged script"])
+@pytest.mark.parametrize(("library", "package"), [("huggingface", "transformers"), ("lightning", "lightning")])
+def test_trainers_with_one_directory_save_and_resume_separately(
+    processes: Processes, tmp_path: Path, library: str, package: str, is_attached: bool
+) -> None:
+    """Transformers 5.23 writes `output_dir/checkpoint-STEP` in place, and looks for the last checkpoint after
+    `on_init_end` but before `on_train_begin` (trainer.py). Lightning 2.6 loads the checkpoint before `on_train_start`,
+    and reads `dirpath` at each save (callbacks/model_checkpoint.py)."""
+    if find_spec(package) is None:
+        pytest.skip(f"{package} is not installed")
+    server = processes.server("--min-workers", "1")
+    output = tmp_path / "output"
+
+    def run_two(mode: str, report: str) -> dict[str, str]:
+        """Run two workers until both report, kill them, and return the name of the worker of each directory."""
+        script = [str(HARNESS / "shared_output_script.py"), library]
+        if is_attached:
+            command = ["worker", "--server", server.address, "--", sys.executable, *script, "attached"]
+            workers = [processes.loscar(*command, str(output), mode) for _ in range(2)]
+        else:
+            workers = [processes.python(*script, server.address, str(output), mode) for _ in range(2)]
+        for worker in workers:
+            worker.wait_for_output(f"{report} ", 180)
+        assert sum("runs this command in the same directory" in worker.err for worker in workers) == is_attached
+        assert len(status_of(server.address).members) == 2
+        for worker in workers:
+            kill_tree(worker.popen)
+        wait_until(lambda: not status_of(server.address).members, "the workers are gone")
+        found = re.findall(rf"{report} (\S+) in (\S+)\.", "".join(worker.out for worker in workers))
+        return {directory: name for name, directory in found}
+
+    saved = run_two("start", "saved")
+    assert saved.keys() == {"output", "_worker-2"}
+    checkpoint = "checkpoint-3/optimizer.pt" if library == "huggingface" else "last.ckpt"
+    assert (output / checkpoint).exists()
+    assert (output / "_worker-2" / checkpoint).exists()
+    assert run_two("resume", "resumed") == saved

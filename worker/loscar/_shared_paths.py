@@ -1,0 +1,96 @@
+"""Gives workers that are started with the same output path a path each, so that none overwrites another's files.
+
+The first worker keeps the path that it was given, and the others take variants of it. Workers that restart claim the
+same paths again, and so find their saved states.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from itertools import chain, count
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+import torch.distributed as dist
+
+from loscar_proto.system.claims import try_claim
+
+log = logging.getLogger("loscar.worker")
+
+T = TypeVar("T")
+
+WORKER_DIR_PREFIX = "_worker-"
+"""Start of the name of a worker's subdirectory. With the underscore, Transformers does not upload it to the Hub."""
+
+
+def claim_file(path: Path, name: str | None) -> Path:
+    """Return `path`, or a file such as `state.worker-2.pt` if another worker uses it. `name` is the worker's."""
+    return _claim_first_free(
+        path,
+        name,
+        lambda label: path.with_stem(f"{path.stem}.worker-{label}"),
+        lambda file: try_claim(file.parent, file.name),
+    )
+
+
+def claim_directory(path: Path, name: str | None, file_pattern: str = "") -> Path:
+    """Return `path`, or a subdirectory such as `_worker-2` if another worker writes the same `file_pattern` there."""
+    return _claim_first_free(
+        path, name, lambda label: path / (WORKER_DIR_PREFIX + label), lambda free: try_claim(free, file_pattern)
+    )
+
+
+def _claim_first_free(
+    path: Path, name: str | None, variant: Callable[[str], Path], claim: Callable[[Path], bool]
+) -> Path:
+    named = [variant(quote(name, safe=""))] if name else []
+    # A named worker returns to its earlier path, even if it restarts before the owner of `path`.
+    candidates = chain(filter(Path.exists, named), [path], named, (variant(str(number)) for number in count(2)))
+    claimed = next(filter(claim, candidates))
+    if claimed != path:
+        log.warning("several workers use %s, so this worker saves to %s", path, claimed)
+    return claimed
+
+
+def on_first_rank(world_size: int, function: Callable[[], T]) -> T:
+    """Call `function` in the first of a trainer's `world_size` processes, and return its result in all of them."""
+    if world_size == 1 or not dist.is_initialized():
+        return function()
+    results: list[Any] = [function() if dist.get_rank() == 0 else None]
+    dist.broadcast_object_list(results)
+    result: T = results[0]
+    return result
+
+
+def claim_output_dir(args: Any, name: str | None) -> str:
+    """Return this worker's own directory within the `output_dir` of Transformers' `TrainingArguments`."""
+    shared = Path(args.output_dir)
+    claimed = on_first_rank(args.world_size, lambda: claim_directory(shared, name))
+    return args.output_dir if claimed == shared else str(claimed)
+
+
+def separate_lightning_checkpoints(trainer: Any, name: str | None) -> dict[Path, Path]:
+    """Give each `ModelCheckpoint` of a Lightning trainer a directory that no other worker writes the same files to.
+
+    Returns:
+        For each directory that another worker uses, this worker's replacement. All paths are resolved.
+    """
+
+    def claim_all() -> dict[Path, Path]:
+        directories = {shared: claim_directory(shared, name, pattern) for shared, pattern in patterns.items()}
+        return {shared: own for shared, own in directories.items() if own != shared}
+
+    local = [
+        (Path(callback.dirpath).resolve(), callback)
+        for callback in trainer.checkpoint_callbacks
+        if getattr(callback, "dirpath", None) and "://" not in str(callback.dirpath)
+    ]
+    # Scripts whose workers have file names of their own keep their directory.
+    patterns = {shared: "" if callback.save_last else callback.filename or "" for shared, callback in local}
+    replacements = on_first_rank(trainer.world_size, claim_all)
+    for shared, callback in local:
+        if shared in replacements:
+            callback.dirpath = str(replacements[shared])
+    return replacements
