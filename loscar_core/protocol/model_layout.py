@@ -55,9 +55,9 @@ class TensorSpec:
         name: Dotted name, as in `module.named_parameters()`.
         shape: Shape of the tensor; () for a scalar.
         dtype: Name of its dtype, such as "float32" or "bfloat16".
-        persistent: Whether the tensor is part of the model's `state_dict`.
+        persistent: Whether the model's `state_dict` has the tensor under `name`.
         fingerprint: For a frozen tensor, its Euclidean norm, a fixed projection of it, and some of its values.
-        aliases: The other names of a tied tensor, such as `lm_head.weight` for `wte.weight`.
+        aliases: The tensor's other names in `state_dict`, such as `lm_head.weight` for a tied `wte.weight`.
     """
 
     name: str
@@ -80,6 +80,11 @@ class TensorSpec:
     def structure(self) -> tuple[str, tuple[int, ...], str]:
         """The name, shape and dtype that all workers must share. Each may choose its floating-point precision."""
         return self.name, self.shape, "float" if self.dtype in DTYPE_EPSILON else self.dtype
+
+    @property
+    def saved_names(self) -> tuple[str, ...]:
+        """The names under which a model file has the tensor."""
+        return (self.name, *self.aliases) if self.persistent else self.aliases
 
     def slice(self, start: int, stop: int) -> TensorSpec:
         """Return the values [start, stop) as a flat tensor, with a name like `weight[0:100 of 20x10]` if it is cut."""
@@ -150,6 +155,11 @@ class Layout:
         """Number of values in the buffer vector."""
         return sum(tensor.size for tensor in self.buffers)
 
+    @property
+    def has_unsent_tensors(self) -> bool:
+        """Whether some frozen tensors are too large to send, so that model files lack them."""
+        return not {spec.name for spec in self.frozen} <= {spec.name for spec in self.buffers}
+
     @cached_property
     def structure_hash(self) -> bytes:
         """SHA-256 of the `structure` of the parameters, buffers and frozen tensors."""
@@ -179,7 +189,10 @@ def require_same_layout(ours: Layout, theirs: Layout) -> None:
         _require_same_tensors(ours, theirs)
     for expected, actual in zip(ours.frozen, theirs.frozen, strict=True):
         if not fingerprints_match(expected, actual):
-            raise ModelMismatchError(f"wrong model: the frozen {_describe_difference(expected, actual)}")
+            raise ModelMismatchError(
+                f"the frozen {_describe_difference(expected, actual)}. The workers have loaded different weights, "
+                "initialized the tensor with different seeds, or changed it in a forward pass"
+            )
     require_same_metadata(ours, theirs)
 
 

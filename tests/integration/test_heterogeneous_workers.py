@@ -139,9 +139,7 @@ def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -
     assert processes.loscar("fetch", "--server", server.address, "--output", str(out)).wait() == 0
     saved = load_file(out)
     assert_equal_states(saved, final)
-    load_result = worker.model.load_state_dict(saved, strict=False)
-    assert load_result.missing_keys == ["base"]
-    assert not load_result.unexpected_keys
+    worker.model.load_state_dict(saved)
 
 
 def test_resumed_worker_keeps_the_tensors_that_training_changed(processes: Processes) -> None:

@@ -36,8 +36,10 @@ from loscar._sync.status import SessionStatus
 from loscar._sync.step_counter import StepCounter
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.wait_log import WaitLogger
+from loscar._torch.final_weights_check import FinalWeightsCheck
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver, EditObserver, find_enlargement
+from loscar._torch.merge_check import MergeCheck
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.data import AssignedBatchSampler, make_dataset_spec
@@ -70,6 +72,9 @@ WAIT_POLL_INTERVAL_S = 1.0
 ALL_REDUCE_POLL_S = 0.1
 MAX_ERROR_DETAIL_LENGTH = 500
 NUM_COMPARED_EDITED_VALUES = 1024
+
+FINAL_COMPARISON_TIMEOUT_S = 3.0
+"""Seconds for which a worker whose loop has edited the final model waits for the others, to compare their models."""
 
 
 @dataclass(slots=True)
@@ -138,6 +143,8 @@ class Session:
         self._ranks = ranks
         self._step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
         self.internals = SessionInternals(flat_model, self._step_counter, ranks)
+        self._merge_check = MergeCheck(flat_model)
+        self._final_weights_check = FinalWeightsCheck(flat_model)
         self._pid = os.getpid()
         self._interrupted = False
         self._deadline_s = math.inf  # At which `finish` or `drain` stops waiting.
@@ -171,6 +178,8 @@ class Session:
         if self.internals.servers is not None:
             self._backward_losses.start()
             self._edits.start()
+        self._merge_check.register_hooks()
+        self._final_weights_check.register_hooks()
         post_step_hook.add_listener(self._step_counter.on_optimizer_step)
 
     def _call(self, description: str, function: Callable[[], T]) -> T:
@@ -286,6 +295,7 @@ class Session:
                 loss, the session takes the sum of the step's backward passes.
 
         Raises:
+            ConfigError: If the optimizer overwrites the merged averages.
             ModelChangedError: If a trainable parameter was added or replaced after `join`.
             NonFiniteError: If the model has contained NaN or infinity for 100 steps.
             ServerLostError: If no server was reachable for `NetworkOptions.server_timeout_s`.
@@ -357,11 +367,12 @@ class Session:
         if self._step_counter.is_step_skipped:
             if self.internals.servers is not None and not self.finished:
                 self._require_local_model()
-                self._synchronize()
+                self._synchronize_after_step()
         elif self.finished:
             self._restore_final_model(keep_parameters=False)
         else:
             self._call("step" if self._ranks is None else self._ranks.describe_step(), self._record_step)
+        self._final_weights_check.on_step_counted()
 
     def _record_step(self) -> None:
         if self.closed:
@@ -379,10 +390,21 @@ class Session:
         idle_before_s = stats.idle_s
         servers.record_step()
         data_cursors.on_step()
-        self._synchronize()
+        if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
+            self._flat_model.shadow_weights.reject_trained_copies()
+        self._synchronize_after_step()
         if self._progress_log.is_due(stats.elapsed_s):
             self._progress_log.log(servers.status)
         stats.overhead_s += time.perf_counter() - started_s - (stats.idle_s - idle_before_s)
+
+    def _synchronize_after_step(self) -> None:
+        """Call `_synchronize`, and check that training neither overwrites the merges nor changes frozen tensors."""
+        servers = self._servers
+        with self._merge_check.observe_merges(servers.stats.steps):
+            self._synchronize()
+        if servers.finished:
+            self._merge_check.close()
+        self._flat_model.frozen_check.on_step(is_last=servers.finished)
 
     def _synchronize(self) -> None:
         """Merge received updates and copy out model values for open rounds, blocking until the next step is allowed."""
@@ -581,11 +603,15 @@ class Session:
             request.validate()
         except MalformedMessageError as error:
             raise ConfigError(str(error)) from None
-        mean = self._run_all_reduce(AllReduce(request, values))
+        call = AllReduce(request, values)
+        mean = self._run_all_reduce(call)
+        if call.num_others_if_late:
+            num_others = call.num_others_if_late
+            log.warning("all-reduce %r: this worker called too late; using the mean of %d others", label, num_others)
         return torch.from_numpy(mean).reshape(tensor.shape).to(tensor.dtype)
 
-    def _run_all_reduce(self, call: AllReduce) -> NDArray[Any]:
-        """Start an all-reduce and wait for its result. If the session ends first, raise its error."""
+    def _run_all_reduce(self, call: AllReduce, max_wait_s: float = math.inf) -> NDArray[Any]:
+        """Start an all-reduce and wait for its result. Raise an error if the session or `max_wait_s` ends first."""
         servers = self._servers
         connection = servers.primary_connection
         connection.call_soon(lambda: connection.start_all_reduce(call))
@@ -597,7 +623,7 @@ class Session:
                 servers.primary.mailbox.raise_if_failed()
                 if self.closed:
                     raise SessionFailedError("the session was closed during an all-reduce")
-                if connection.ended:
+                if connection.ended or time.perf_counter() - started_s > max_wait_s:
                     raise ServerLostError("the run has finished, and no server is left for the all-reduce")
             return call.future.result()
         finally:
@@ -843,7 +869,11 @@ class Session:
             >>> session.closed
             True
         """
+        if reason is None:
+            self._check_final_model()
         atexit.unregister(self._disconnect)
+        self._merge_check.close()
+        self._final_weights_check.close()
         post_step_hook.remove_listener(self._step_counter.on_optimizer_step)
         self._flat_model.constraints.close()
         self._backward_losses.close()
@@ -858,6 +888,22 @@ class Session:
         # A later `state_dict`, which only a single rank allows, needs the flat model to merge the remaining updates.
         if self._ranks is not None or servers is None or servers.is_fully_merged:
             self._flat_model.unflatten()
+
+    def _check_final_model(self) -> None:
+        """Warn if the script's own changes to its tensors have left the workers with different models."""
+
+        def average(values: Floats) -> Floats:
+            self._num_all_reduces += 1
+            label = f"final weights of {self.status.end_marker}"
+            request = AllReduceChunk(self._num_all_reduces, label, values.size, "float32", FINAL_COMPARISON_TIMEOUT_S)
+            return self._run_all_reduce(AllReduce(request, values), max_wait_s=2 * FINAL_COMPARISON_TIMEOUT_S)
+
+        if not self._is_open or self.internals.servers is None:
+            return
+        self._flat_model.frozen_check.finish_comparison()
+        final = self._servers.final_model()
+        if final is not None:
+            self._final_weights_check.warn_if_workers_differ(final[0], average)
 
     def _close_after(self, error: BaseException | None) -> None:
         """Close the session, and report `error` to the server as the reason unless it is None or Ctrl+C."""
@@ -891,6 +937,7 @@ class Session:
             if error is not None:
                 return
             if self.finished:
+                self._check_final_model()  # Before any edit is undone, because the script has seen and saved it.
                 self._restore_final_model(keep_parameters=self._step_counter.keeps_edits)
             elif self._can_call:
                 self._call("the end of the block", self._finish_unless_leaving)

@@ -86,6 +86,7 @@ def save_pretrained(source: Path, output: Path, layout: Layout, vector: Floats, 
             layout,
             parameters=tuple(map(_without_adapter, layout.parameters)),
             buffers=tuple(map(_without_adapter, layout.buffers)),
+            frozen=tuple(map(_without_adapter, layout.frozen)),
         )
     tensors = {name: torch.tensor(value) for name, value in iter_named_tensors(layout, vector, buffers)}
     source_tensors: dict[str, torch.Tensor] = {}
@@ -99,7 +100,8 @@ def save_pretrained(source: Path, output: Path, layout: Layout, vector: Floats, 
             values = tensors.pop(spec.name)
             tensors |= {name: values.clone() for name in source_names}  # Safetensors rejects shared memory.
     if is_peft:
-        omitted = {spec.name for spec in layout.buffers} - source_tensors.keys() if source_tensors else ()
+        base_weights = {spec.name for spec in layout.frozen if "lora_" not in spec.name}
+        omitted = {spec.name for spec in layout.buffers} - source_tensors.keys() if source_tensors else base_weights
         tensors = _with_prompt(source, {name: value for name, value in tensors.items() if name not in omitted})
     names = tensors.keys()
     matrices = {name for name in names if not name.endswith(".bias")}

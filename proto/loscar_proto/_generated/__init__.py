@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "82ce4229b61fdfb2e81d0c5dc5b77c9ffe92269359cf936a83442e3346384366"
+SHA256 = "86023cfdd0f028d0793d2f32a25b4c8692a0259614659ced5b91496641a03c7c"

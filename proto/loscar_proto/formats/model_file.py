@@ -1,8 +1,8 @@
 """Writes a trained model as a safetensors file, keyed by the names of the module's `state_dict`.
 
-The file contains the synchronized parameters and persistent buffers. Floating-point tensors are stored as float32.
-A tied tensor is stored under each of its names, as `load_state_dict` requires. Frozen tensors are not included, so load
-the file into a module that already has them.
+The file contains the synchronized tensors of the `state_dict`. Floating-point tensors are stored as float32.
+A tied tensor is stored under each of its names, as `load_state_dict` requires. Large frozen tensors are not included,
+so load the file into a module that already has them.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def save_model(
         (
             (replace(spec, name=name), values)
             for spec, values in _persistent_tensors(layout, vector, buffers)
-            for name in (spec.name, *spec.aliases)
+            for name in spec.saved_names
         ),
         key=lambda item: (-np.dtype(_file_dtype(item[0])).itemsize, item[0].name),
     )
@@ -100,8 +100,8 @@ def save_model(
 
 def model_file_bytes(layout: Layout) -> int:
     """Return the size in bytes of the tensor data that `save_model` writes for this layout."""
-    specs = [spec for spec in (*layout.parameters, *layout.buffers) if spec.persistent]
-    return sum((1 + len(spec.aliases)) * np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs)
+    specs = (*layout.parameters, *layout.buffers)
+    return sum(len(spec.saved_names) * np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs)
 
 
 def read_end_marker(path: Path) -> str:
@@ -124,7 +124,7 @@ def iter_named_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Itera
 def _persistent_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[TensorSpec, Floats]]:
     for specs, values in ((layout.parameters, vector), (layout.buffers, buffers)):
         for spec, start in zip(specs, tensor_offsets(specs), strict=False):
-            if spec.persistent:
+            if spec.saved_names:
                 yield spec, values[start : start + spec.size]
 
 

@@ -60,6 +60,32 @@ class MasterWeights(WithoutOptions):
             p.copy_(master)
 
 
+class NestedState(WithoutOptions):
+    """Overwrites each parameter with a copy in `state[p][0]`.
+
+    heavyball 3.2.1 keeps all state in such nested dictionaries (`state_` in heavyball/utils.py), and its MSAMLaProp
+    computes the weights from the copy `z` there (`update_by_msam` in heavyball/chainable.py).
+    """
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        for p in self.param_groups[0]["params"]:
+            p.copy_(self.state[p].setdefault(0, {"z": [p.clone()]})["z"][0])
+
+
+class SharedState(WithoutOptions):
+    """Overwrites each parameter with a copy in `state["reference"][p]`.
+
+    TRAC keeps its reference weights that way (pytorch-optimizer 4.1.0, pytorch_optimizer/optimizer/trac.py).
+    """
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        state: dict[Any, Any] = self.state
+        for p in self.param_groups[0]["params"]:
+            p.copy_(state["reference"].setdefault(p, p.clone()))
+
+
 def make_model(dtype: torch.dtype = torch.float32) -> nn.Module:
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(7, 5), nn.Linear(5, 3)).to(dtype)
@@ -92,7 +118,7 @@ def merge(view: FlatModel, change: float) -> None:
 
 
 @pytest.mark.parametrize("before", [1, 5])
-@pytest.mark.parametrize("optimizer_class", [ScheduleFreeLike, LookaheadLike, SGD, AdamW])
+@pytest.mark.parametrize("optimizer_class", [ScheduleFreeLike, LookaheadLike, NestedState, SharedState, SGD, AdamW])
 def test_optimizer_steps_keep_a_merged_average(
     flatten: Callable[[nn.Module], FlatModel], optimizer_class: Callable[[Any], Optimizer], before: int
 ) -> None:
@@ -118,6 +144,14 @@ def test_small_averages_of_low_precision_weights_accumulate_in_master_weights(
         merge(view, 1e-4)
         take_steps(model, optimizer, 1)
     assert (torch.from_numpy(view.read_parameters()) - before).mean() == pytest.approx(0.01, rel=0.05)
+
+
+def test_step_count_near_a_scalar_parameter_is_no_copy_of_it(flatten: Callable[[nn.Module], FlatModel]) -> None:
+    model = nn.ParameterDict({"logit_scale": torch.tensor(2.66)})
+    view, optimizer = flatten(model), AdamW(model.parameters())
+    take_steps(model, optimizer, 3)
+    merge(view, 0.5)
+    assert optimizer.state[model["logit_scale"]]["step"] == 3
 
 
 def test_loading_the_global_model_also_sets_the_shadow_weights(flatten: Callable[[nn.Module], FlatModel]) -> None:
@@ -210,15 +244,9 @@ def test_models_can_be_added_and_collected_during_a_step(flatten: Callable[[nn.M
         hook.remove()
 
 
-class FTRL(SGD):
-    """An optimizer that is recognized by its class name."""
-
-
-def test_optimizers_that_discard_averages_are_rejected(flatten: Callable[[nn.Module], FlatModel]) -> None:
+def test_lbfgs_without_line_search_is_rejected(flatten: Callable[[nn.Module], FlatModel]) -> None:
     model = make_model()
     flatten(model)
-    with pytest.raises(ConfigError, match="FTRL recomputes the weights"):
-        take_steps(model, FTRL(model.parameters()), 1)
     loss = lambda: torch.zeros((), requires_grad=True)  # noqa: E731
     with pytest.raises(ConfigError, match="LBFGS"):
         LBFGS(model.parameters()).step(loss)

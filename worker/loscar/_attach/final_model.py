@@ -49,12 +49,11 @@ class FinalModelWriter:
             with suppress(OSError):  # A temporary directory is a poor place for a model, but better than none.
                 self._path = self._save(final, None, Path(tempfile.gettempdir()))
         self._written = self._file_version()
-        layout = self._servers.flat_model.layout
         record = FinalModelRecord(
             path=str(self._path or ""),
             error=error,
             is_global=final is not None,
-            is_complete={spec.name for spec in layout.frozen} <= {spec.name for spec in layout.buffers},
+            is_complete=not self._servers.flat_model.layout.has_unsent_tensors,
         )
         record.write(self._report_dir)
 

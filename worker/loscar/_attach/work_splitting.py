@@ -308,6 +308,7 @@ class WorkSplitter:
             self._skip_timer.mean_s,
         )
         self._session.finish()
+        self._session.internals.step_counter.keeps_edits = True  # The rest of the last step may apply a constraint.
 
     def _warn_if_inefficient(self) -> None:
         compute_s, skip_s = self._compute_timer.mean_s, self._skip_timer.mean_s

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from concurrent.futures import Future
 from dataclasses import replace
@@ -15,8 +14,6 @@ from numpy.typing import NDArray
 from loscar_core.errors import ConnectError, MalformedMessageError, RejectedError
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
 from loscar_proto.rpc.errors import from_status
-
-log = logging.getLogger("loscar.worker")
 
 MAX_LATE_ATTEMPTS = 3
 """Number of streams on which a call is sent after its timeout, if streams are cut again and again."""
@@ -33,10 +30,12 @@ class AllReduce:
 
     Attributes:
         future: The mean, or the error that the server replied with.
+        num_others_if_late: Number of workers in the mean if this worker called too late to be included, or else 0.
     """
 
     def __init__(self, request: AllReduceChunk, values: NDArray[Any]) -> None:
         self.future: Future[NDArray[Any]] = Future()
+        self.num_others_if_late = 0
         self._request = request
         self._timeout_s = request.timeout_s
         self._deadline_s = time.monotonic() + request.timeout_s
@@ -88,7 +87,5 @@ class AllReduce:
             self._mean += result.values
             if len(self._mean) == request.total_bytes:
                 if not result.included:
-                    log.warning(
-                        "%s: this worker called too late; using the mean of %d others", name, result.num_workers
-                    )
+                    self.num_others_if_late = result.num_workers
                 self.future.set_result(np.frombuffer(self._mean, request.dtype))

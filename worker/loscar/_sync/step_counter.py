@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.optimizer_hooks import iter_stepping_optimizers
 
 MAX_DEFERRED_STEPS = 16
 """Number of `step` calls that may wait for an optimizer step. A gradient scaler can skip several steps in a row."""
@@ -41,6 +42,7 @@ class StepCounter:
         self._count_step = count_step
         self._is_finished = is_finished
         self._deferred_steps = 0  # Calls of `step` that are not counted yet, or -1 if the optimizer's step came first.
+        self._stepped: list[Optimizer] = []  # Optimizers that have stepped within the current step of a wrapper.
         self._has_uncounted_step = False  # Whether an optimizer has stepped since the last call of `step`.
 
     def on_session_step(self, *, may_defer: bool) -> None:
@@ -68,6 +70,16 @@ class StepCounter:
         """Handle a step of any optimizer in this process."""
         if optimizer is not self.optimizer and not self._shadow_weights.is_tracking(optimizer):
             return
+        self._stepped.append(optimizer)
+        # A wrapper such as Lookahead may still overwrite the weights, so a merge must wait for the end of its step.
+        enclosing = (other for other in iter_stepping_optimizers() if other is not optimizer)
+        if any(map(self._shadow_weights.trains_model, enclosing)):
+            return
+        stepped, self._stepped = self._stepped, []
+        for inner in stepped:
+            self._handle_step(inner)
+
+    def _handle_step(self, optimizer: Optimizer) -> None:
         self.thread_id = threading.get_ident()
         # After the run has finished, every step is undone at once, so that the model can be saved at any time.
         if optimizer is self.optimizer or (self._is_finished() and self._is_driven_by_hook):

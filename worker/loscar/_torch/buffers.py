@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
@@ -200,6 +200,7 @@ def classify_tensors(
         real = _as_real(tensor)
         ref = TensorRef(owner, key, make_tensor_spec(name, real, saved=persistent))
         if name in extra_buffers or (isinstance(owner, NormBase) and key in ("running_mean", "running_var")):
+            require_plain_tensor(name, tensor)
             extra_buffers = extra_buffers - {name}
             always_synced.append(ref)
         elif key in owner._non_persistent_buffers_set:
@@ -223,6 +224,19 @@ def classify_tensors(
                 compared.append((ref, tensor))
     synced.sort(key=lambda ref: ref.spec.size)
     return always_synced + synced, [ref for ref, _ in compared], non_persistent
+
+
+def require_plain_tensor(name: str, tensor: Tensor) -> None:
+    """Raise ConfigError if a tensor's values are not an array in its own memory, as in a quantized or sparse tensor."""
+    if type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        kind = f"the tensor subclass {type(tensor).__name__}"
+    elif tensor.layout is not torch.strided:
+        kind = f"the layout {tensor.layout}"
+    else:
+        return
+    raise ConfigError(f"{name} has {kind}, which cannot be averaged").with_hint(
+        "train and average ordinary dense tensors, and convert them after the run; frozen tensors may be of any kind"
+    )
 
 
 class _UntrainedTensor(NamedTuple):
@@ -261,13 +275,3 @@ def _dtype_name(tensor: Tensor) -> str:
 def make_tensor_spec(name: str, tensor: Tensor, *, saved: bool = True, fingerprint: Sequence[float] = ()) -> TensorSpec:
     """Return a tensor's name, shape and dtype as a spec. `saved` says whether the tensor belongs in a model file."""
     return TensorSpec(name, tuple(tensor.shape), _dtype_name(tensor), saved, tuple(fingerprint))
-
-
-def with_aliases(module: nn.Module, specs: Iterable[TensorSpec]) -> tuple[TensorSpec, ...]:
-    """Return the specs of some of a module's tensors, with the other names of each tied tensor."""
-    names: dict[int, list[str]] = {}
-    for named_tensors in (module.named_parameters, module.named_buffers):
-        for name, tensor in named_tensors(remove_duplicate=False):
-            names.setdefault(id(tensor), []).append(unwrapped_name(module, name))
-    aliases = {name: tuple(sorted(set(group) - {name})) for group in names.values() for name in group}
-    return tuple(replace(spec, aliases=aliases.get(spec.name, ())) for spec in specs)

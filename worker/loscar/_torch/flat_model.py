@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec, with_aliases
-from loscar._torch.frozen_fingerprints import fingerprint_tensors
+from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec, require_plain_tensor
+from loscar._torch.frozen_fingerprints import FrozenTensorCheck, fingerprint_tensors
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import (
     GPU_DEVICE_TYPES,
@@ -37,6 +37,7 @@ from loscar._torch.model_metadata import encode_metadata
 from loscar._torch.module_wrappers import iter_wrapped_modules, unwrapped_name
 from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
+from loscar._torch.state_dict_names import StateDictNames
 from loscar._torch.weight_constraints import WeightConstraints
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
@@ -99,12 +100,13 @@ class FlatModel:
         parameters: The trainable parameters.
         buffers: The synchronized buffers.
         change_detector: Detects parameters that are trained but not averaged.
+        frozen_check: Detects changes of frozen tensors that are not averaged.
         shadow_weights: The optimizers' copies of the parameters.
         constraints: The constraints that the training loop enforces on the weights.
 
     Raises:
-        ConfigError: If nothing is trainable, a dtype is unsupported, an extra buffer does not exist, or the model is
-            lazy, offloaded or split across processes.
+        ConfigError: If nothing is trainable, a dtype or a tensor subclass is unsupported, an extra buffer does not
+            exist, or the model is lazy, offloaded or split across processes.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class FlatModel:
         _require_complete_model(module)
         named: list[tuple[str, Tensor]] = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
         for name, parameter in named:
+            require_plain_tensor(name, parameter)
             if parameter.dtype not in FLOAT_DTYPES:
                 raise ConfigError(f"parameter {name} has dtype {parameter.dtype}, which cannot be averaged").with_hint(
                     "freeze it, or store complex numbers as real pairs and use `torch.view_as_complex`"
@@ -135,9 +138,10 @@ class FlatModel:
             module, set(extra_buffers), sizes, sync_frozen=sync_frozen
         )
         self.buffers = BufferSync(buffers)
+        names = StateDictNames(module)
         self.layout = Layout(
-            with_aliases(module, (make_tensor_spec(unwrapped_name(module, n), p) for n, p in named)),
-            with_aliases(module, (ref.spec for ref in buffers)),
+            tuple(names.describe_trained(make_tensor_spec(unwrapped_name(module, n), p)) for n, p in named),
+            tuple(names.describe(ref.spec) for ref in buffers),
             fingerprint_tensors(self._frozen),
             encode_metadata(metadata),
             tuple(spec for spec in fingerprint_tensors(non_persistent) if metadata_key(spec) not in excluded),
@@ -148,6 +152,9 @@ class FlatModel:
         self.constraints = WeightConstraints(self.parameters, self.shadow_weights.trains_model)
         self._views: list[FlatModel] = []
         self.change_detector = ModelChangeDetector(module, dict(named))
+        synced = {spec.name for spec in self.layout.buffers}
+        unsynced = [ref for ref in self._frozen if ref.spec.name not in synced]
+        self.frozen_check = FrozenTensorCheck(unsynced, self.layout.frozen)
 
     @property
     def storages(self) -> tuple[Tensor, ...]:
@@ -349,6 +356,13 @@ class FlatModel:
                     for shadow in shadows:
                         write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
                     write_at(storage, index, after)
+
+    def add_to_parameter(self, index: int, stride: int, change: Tensor) -> None:
+        """Add `change` to every `stride`-th value of parameter number `index`, and of optimizers' copies of it."""
+        self.reattach_parameters()
+        storage, start = self._storage_map.storage_offsets[index]
+        for tensor in (self.storages[storage], *self.shadow_weights.for_storage(storage)):
+            tensor[start : start + self.parameters[index].numel() : stride] += change
 
     # --- complete states ------------------------------------------------------------------------------------
 

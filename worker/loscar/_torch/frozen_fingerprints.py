@@ -2,12 +2,17 @@
 
 Frozen weights can be too large to send. A fingerprint consists of a tensor's L2 norm, its projection on a fixed
 pseudo-random direction, and a few sampled values. Nearly equal tensors have nearly equal fingerprints, so the
-comparison tolerates rounding differences between machines, which a checksum would not.
+comparison tolerates rounding differences between machines, which a checksum would not. Each worker also compares its
+frozen tensors with their fingerprints during the run.
 """
 
 from __future__ import annotations
 
+import logging
+import time
+import weakref
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import cache
 from typing import Any
 
@@ -17,7 +22,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from loscar._torch.buffers import TensorRef, make_tensor_spec
-from loscar_core.protocol.model_layout import FINGERPRINT_SAMPLES, TensorSpec
+from loscar._torch.host_copy import HostCopy, copy_to_host
+from loscar_core.protocol.model_layout import FINGERPRINT_SAMPLES, TensorSpec, fingerprints_match
+
+log = logging.getLogger("loscar.worker")
 
 FINGERPRINT_ROW_SIZE = 1 << 12
 """Length of the sign vector with which each row of values is multiplied."""
@@ -27,6 +35,70 @@ FINGERPRINT_CHUNK_SIZE = FINGERPRINT_ROW_SIZE << 8
 
 MAX_FINGERPRINT_VALUE = 1e15
 """Magnitude that replaces NaN, infinity and larger values in a fingerprint."""
+
+MAX_CHECK_TIME_FRACTION = 0.005
+"""Fraction of the training time that the regular comparisons of frozen tensors may take."""
+
+
+class FrozenTensorCheck:
+    """Warns once if training changes a frozen tensor that is not averaged, as ReLoRA does when it merges an adapter.
+
+    Only the values at the time of a step count, so a script may merge an adapter to evaluate or export its model.
+
+    Args:
+        frozen: The frozen tensors that the run does not synchronize.
+        expected: Specs with their fingerprints at the time of joining.
+    """
+
+    def __init__(self, frozen: Sequence[TensorRef], expected: Sequence[TensorSpec]) -> None:
+        self._frozen = frozen
+        self._expected = {spec.name: spec for spec in expected}
+        tensors = (getattr(ref.owner, ref.key) for ref in frozen)
+        self._versioned = [weakref.ref(tensor) for tensor in tensors if not tensor.is_inference()]
+        self._version = self._current_version()
+        self._num_writes = 0
+        self._due_s = 0.0
+        self._pending: list[tuple[TensorSpec, HostCopy]] = []  # A GPU may still be computing these fingerprints.
+
+    def _current_version(self) -> int:
+        return sum(tensor._version for reference in self._versioned if (tensor := reference()) is not None)
+
+    def on_step(self, *, is_last: bool) -> None:
+        """Start a comparison if one is due, and evaluate a completed one. This never waits for a GPU."""
+        if not self._frozen:
+            return
+        # Version counters reveal most writes at once, but not those through `data`. Writes that leave the values
+        # unchanged may occur in every step, so ever fewer of them cause a comparison.
+        version = self._current_version()
+        was_written = version != self._version
+        self._version = version
+        self._num_writes += was_written
+        if is_last or time.perf_counter() >= self._due_s or (was_written and self._num_writes.bit_count() == 1):
+            self._start_comparison()
+        if all(copy.is_ready for _, copy in self._pending):
+            self.finish_comparison()
+
+    def _start_comparison(self) -> None:
+        started_s = time.perf_counter()
+        for name, tensor in _iter_dense([(ref.spec.name, ref.tensor) for ref in self._frozen]):
+            if name in self._expected and tensor.numel() and not tensor.is_meta:  # The script may have freed it.
+                self._pending.append((make_tensor_spec(name, tensor), copy_to_host(_fingerprint(tensor))))
+        self._due_s = started_s + (time.perf_counter() - started_s) / MAX_CHECK_TIME_FRACTION
+
+    def finish_comparison(self) -> None:
+        """Wait for the fingerprints that are being computed, and warn if one has changed."""
+        pending, self._pending = self._pending, []
+        for spec, copy in pending:
+            actual = replace(spec, fingerprint=tuple(copy.values().tolist()))
+            if not fingerprints_match(self._expected[spec.name], actual):
+                log.warning(
+                    "the frozen tensor %s has changed during training, but is too large to be averaged by default. "
+                    "The workers will end with different models, and the run's model will lack the change. Name such "
+                    "tensors in `extra_buffers` of loscar.join or loscar.attach, or leave them unchanged",
+                    spec.name,
+                )
+                self._frozen = ()
+                return
 
 
 def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:

@@ -59,8 +59,9 @@ def unwrapped_name(model: nn.Module, name: str) -> str:
     """
     first, _, rest = name.partition(".")
     submodule = model._modules.get(first)
-    if submodule is None:
-        return name
+    if submodule is None:  # Some wrappers already omit their component from the keys of `state_dict`.
+        wrapped = _wrapped_attribute(model)
+        return name if wrapped is None else unwrapped_name(getattr(model, wrapped), name)
     is_hidden = first == ("model" if isinstance(model, ModelWithTensors) else _wrapped_attribute(model))
     rest = unwrapped_name(submodule, rest)
     return rest if is_hidden else f"{first}.{rest}"

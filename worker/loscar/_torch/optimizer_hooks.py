@@ -7,7 +7,7 @@ collector could cause. This module therefore registers one permanent hook of eac
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType, MethodType
 from typing import Any
 from weakref import ref
@@ -64,14 +64,17 @@ def _is_nested_step(optimizer: Optimizer) -> bool:
     PyTorch runs the hooks for both calls if the parent class has been instantiated before. A counter of open steps
     would be wrong after a step that raised an exception, so this function inspects the call stack.
     """
+    return sum(other is optimizer for other in iter_stepping_optimizers()) > 1
+
+
+def iter_stepping_optimizers() -> Iterator[Optimizer]:
+    """Yield the optimizer of each `step` call that encloses the caller and runs PyTorch's hooks, innermost first."""
     frame: FrameType | None = sys._getframe()
-    depth = 0
     while frame is not None:
         code = frame.f_code
-        if (code.co_name, code.co_filename) == STEP_WRAPPER_LOCATION and frame.f_locals["self"] is optimizer:
-            depth += 1
+        if (code.co_name, code.co_filename) == STEP_WRAPPER_LOCATION:
+            yield frame.f_locals["self"]
         frame = frame.f_back
-    return depth > 1
 
 
 pre_step_hook = OptimizerStepHook(register_optimizer_step_pre_hook)

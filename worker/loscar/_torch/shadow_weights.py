@@ -2,19 +2,22 @@
 
 Examples are Schedule-Free's z, Lookahead's slow weights, and float32 master copies of low-precision weights. If a merge
 changed only the model, the next optimizer steps would silently undo it. Every merge is therefore also applied to these
-copies.
+copies. `loscar._torch.merge_check` detects the copies that are not found here.
 """
 
 from __future__ import annotations
 
+import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
+from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 from loscar_core.errors import ConfigError
 
@@ -27,8 +30,16 @@ Moments and other states are much further away.
 NUM_COMPARED_VALUES = 1 << 12
 """Number of leading values of each tensor from which the distance to its parameter is computed."""
 
-UNSUPPORTED_OPTIMIZERS = ("FTRL", "TRAC")
-"""Names of optimizers that recompute the weights from gradient sums at each step, which discards any merge."""
+_StatePath = tuple[Hashable, ...]
+"""The keys and indices that lead to a tensor in an optimizer's state, without the parameter that it belongs to."""
+
+
+class _StateEntry(NamedTuple):
+    """The tensor `container[key]` in an optimizer's state, which belongs to parameter number `parameter_index`."""
+
+    parameter_index: int
+    container: Any
+    key: Hashable
 
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
@@ -48,13 +59,13 @@ class ShadowWeights:
     def __init__(self, parameters: Sequence[Tensor], storage_offsets: Sequence[tuple[int, int]]) -> None:
         self._parameters = parameters
         self._storage_offsets = storage_offsets
-        self._parameter_ids = {id(p) for p in parameters}
+        self._index_by_id = {id(p): index for index, p in enumerate(parameters)}
         self._optimizers: dict[int, Optimizer] = {}
-        self._unrelated: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._state_keys: dict[int, tuple[str, ...]] = {}  # At the last scan, by optimizer id.
-        self._is_shadow: dict[tuple[int, str], bool] = {}  # By optimizer id and state key.
-        self._pending_distances: dict[tuple[int, str], HostCopy] = {}  # A GPU may still be computing these.
-        self._flat: dict[tuple[int, str], tuple[Tensor, ...]] = {}
+        self._unrelated: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()  # With its thread.
+        self._structures: dict[int, tuple[int, list[_StatePath]]] = {}  # Of each state at the last scan, by its owner.
+        self._is_shadow: dict[tuple[int, _StatePath], bool] = {}  # By optimizer id and path.
+        self._pending_distances: dict[tuple[int, _StatePath], HostCopy] = {}  # A GPU may still be computing these.
+        self._flat: dict[tuple[int, _StatePath], tuple[Tensor, ...]] = {}
 
     def register_hooks(self) -> None:
         """Start detecting the model's optimizers from their steps."""
@@ -79,9 +90,9 @@ class ShadowWeights:
         """
         if id(optimizer) in self._optimizers or optimizer in self._unrelated:
             return False
-        if any(id(p) in self._parameter_ids for group in optimizer.param_groups for p in group["params"]):
+        if any(id(p) in self._index_by_id for group in optimizer.param_groups for p in group["params"]):
             return True
-        self._unrelated.add(optimizer)
+        self._unrelated[optimizer] = threading.get_ident()
         return False
 
     def make_state_contiguous(self, optimizer: Optimizer) -> None:
@@ -101,14 +112,20 @@ class ShadowWeights:
         """Track a new optimizer of the model. Raises ConfigError if the optimizer cannot work with merges."""
         if not self._is_new(optimizer):
             return
-        name = type(optimizer).__name__
-        if name in UNSUPPORTED_OPTIMIZERS:
-            raise ConfigError(f"{name} recomputes the weights at each step, so averaging would have no effect")
         if isinstance(optimizer, LBFGS) and optimizer.param_groups[0]["line_search_fn"] is None:
             raise ConfigError("LBFGS without a line search can diverge after averaging").with_hint(
                 'use LBFGS(…, line_search_fn="strong_wolfe"), or another optimizer'
             )
         self._optimizers[id(optimizer)] = optimizer
+
+    def reject_trained_copies(self) -> None:
+        """Raise ConfigError if no optimizer trains the model, and an optimizer of this thread trains a copy of it."""
+        if not self._optimizers:
+            thread_id = threading.get_ident()
+            optimizers = (reference() for reference in self._unrelated.keyrefs())  # Other threads may add entries.
+            own = [other for other in optimizers if other is not None and self._unrelated[other] == thread_id]
+            tensors = [p for optimizer in own for group in optimizer.param_groups for p in group["params"]]
+            reject_master_weights(tensors, (), self._parameters)
 
     def trains_model(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer` trains this model, also before its first step."""
@@ -124,54 +141,66 @@ class ShadowWeights:
         Without `wait`, a GPU may still be comparing a new state with the parameters, so a new copy may miss one merge.
         """
         for optimizer_id, optimizer in self._optimizers.items():
-            state_keys = tuple(next((optimizer.state[p] for p in self._parameters if p in optimizer.state), ()))
+            first_state: dict[Any, Any] = next(
+                (optimizer.state[p] for p in self._parameters if p in optimizer.state), {}
+            )
+            structure = len(optimizer.state), [path for path, _ in self._iter_state(first_state, (), 0)]
             needs_rescan = any(owner_id == optimizer_id for owner_id, _ in (*self._flat, *self._pending_distances))
-            if self._state_keys.get(optimizer_id) == state_keys and not needs_rescan:
+            if self._structures.get(optimizer_id) == structure and not needs_rescan:
                 continue  # This optimizer has no shadow weights.
-            self._state_keys[optimizer_id] = state_keys
-            candidates: dict[str, list[int]] = {}  # Parameter indices, by state key.
-            for index, parameter in enumerate(self._parameters):
-                for name, tensor in optimizer.state.get(parameter, {}).items():
-                    has_same_shape = isinstance(tensor, Tensor) and tensor.shape == parameter.shape
-                    if (
-                        has_same_shape
-                        and tensor.is_floating_point()
-                        and self._is_shadow.get((optimizer_id, name), True)
-                    ):
-                        candidates.setdefault(name, []).append(index)
-            for name, indices in candidates.items():
-                key = optimizer_id, name
+            self._structures[optimizer_id] = structure
+            candidates: dict[_StatePath, list[_StateEntry]] = {}
+            for path, entry in self._iter_state(optimizer.state, (), None):
+                tensor = entry.container[entry.key]
+                has_same_shape = tensor.shape == self._parameters[entry.parameter_index].shape
+                # The step count has the shape of a scalar parameter, and may happen to be near its value.
+                is_candidate = has_same_shape and tensor.is_floating_point() and entry.key != "step"
+                if is_candidate and self._is_shadow.get((optimizer_id, path), True):
+                    candidates.setdefault(path, []).append(entry)
+            for path, entries in candidates.items():
+                key = optimizer_id, path
                 if key not in self._is_shadow and key not in self._pending_distances:
-                    self._pending_distances[key] = copy_to_host(self._squared_distance(optimizer, name, indices))
+                    self._pending_distances[key] = copy_to_host(self._squared_distance(entries))
                 if key in self._pending_distances and (wait or self._pending_distances[key].is_ready):
                     distance, norm = self._pending_distances.pop(key).values()
                     self._is_shadow[key] = bool(distance < MAX_SHADOW_RELATIVE_DISTANCE**2 * norm)
                 if self._is_shadow.get(key):
-                    self._move_to_flat(key, optimizer, indices, storages)
+                    self._move_to_flat(key, entries, storages)
 
-    def _squared_distance(self, optimizer: Optimizer, name: str, indices: Sequence[int]) -> Tensor:
-        """Return the squared distance of the state `name` from the parameters, and the parameters' squared norm."""
+    def _iter_state(
+        self, container: Any, path: _StatePath, parameter_index: int | None
+    ) -> Iterator[tuple[_StatePath, _StateEntry]]:
+        """Yield the tensors in nested dictionaries and lists that lie below a key which is one of the parameters."""
+        for key, value in container.items() if isinstance(container, dict) else enumerate(container):
+            is_parameter = isinstance(key, Tensor)
+            index = self._index_by_id.get(id(key)) if is_parameter else parameter_index
+            inner_path = path if is_parameter else (*path, key)
+            if isinstance(value, dict | list):
+                yield from self._iter_state(value, inner_path, index)
+            elif isinstance(value, Tensor) and index is not None:
+                yield inner_path, _StateEntry(index, container, key)
+
+    def _squared_distance(self, entries: Sequence[_StateEntry]) -> Tensor:
+        """Return the squared distance of the entries from their parameters, and the parameters' squared norm."""
         sums = []
-        for index in indices:
-            pair = self._parameters[index].detach(), optimizer.state[self._parameters[index]][name]
-            parameter, other = (tensor.reshape(-1)[:NUM_COMPARED_VALUES].float() for tensor in pair)
+        for entry in entries:
+            pair = self._parameters[entry.parameter_index], entry.container[entry.key]
+            parameter, other = (tensor.detach().reshape(-1)[:NUM_COMPARED_VALUES].float() for tensor in pair)
             sums.append(torch.stack([(other.to(parameter) - parameter).square().sum(), parameter.square().sum()]))
         return torch.stack([tensor.to(sums[0].device, non_blocking=True) for tensor in sums]).sum(0)
 
     def _move_to_flat(
-        self, key: tuple[int, str], optimizer: Optimizer, indices: Sequence[int], storages: Sequence[Tensor]
+        self, key: tuple[int, _StatePath], entries: Sequence[_StateEntry], storages: Sequence[Tensor]
     ) -> None:
-        """Move the optimizer state `key` of the parameters at `indices` into flat tensors shaped like `storages`."""
-        for index in indices:
-            parameter, (storage, start) = self._parameters[index], self._storage_offsets[index]
-            state = optimizer.state[parameter]
-            shadow: Tensor = state[key[1]]
+        """Move the entries of the optimizer state `key` into flat tensors shaped like `storages`."""
+        for entry in entries:
+            storage, start = self._storage_offsets[entry.parameter_index]
+            shadow: Tensor = entry.container[entry.key]
             if key not in self._flat:
                 self._flat[key] = tuple(torch.zeros_like(tensor, dtype=shadow.dtype) for tensor in storages)
-            view = self._flat[key][storage][start : start + parameter.numel()].view(parameter.shape)
+            view = self._flat[key][storage][start : start + shadow.numel()].view(shadow.shape)
             if shadow.data_ptr() != view.data_ptr():
-                view.copy_(shadow)
-                state[key[1]] = view
+                entry.container[entry.key] = view.copy_(shadow.detach())
 
     def for_storage(self, storage: int) -> Iterator[Tensor]:
         """Yield the optimizers' copies of the model's flat parameter tensor number `storage`."""
