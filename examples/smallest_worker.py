@@ -123,22 +123,28 @@ def select(kind: int, seed: int, round_: int, d: int, k: int) -> np.ndarray:
 
 GROUP_SIZE = {"int8": 512, "int4": 128, "int2": 256, "int1": 256}  # Number of values that have a common scale.
 LEVELS = {"int4": [0, *range(-7, 8)], "int2": [1, -1, 3, -3], "int1": [1, -1]}
+SPARSE_LEVELS = {"int2": [0, 1, 0, -1], "int1": [0, 1]}
 SIGNS = 1 - 2.0 * np.unpackbits(np.frombuffer(hashlib.sha256(b"loscar").digest(), "u1"), bitorder="little")
 ROTATION = np.array([[(-1) ** (i & j).bit_count() for j in range(256)] for i in range(256)]) * SIGNS / 16
 
 
 def quantize(group: np.ndarray, dtype: str) -> tuple[bytes, np.ndarray]:
-    """Return the encoded scale of a group and its codes. In int2 and int1, this worker rotates every whole group."""
+    """Return the encoded scale of a group and its codes. In int2 and int1, whole groups without zeros are rotated."""
     if dtype in ("int8", "int4"):
         scale = np.abs(group).max() / (127 if dtype == "int8" else 7)
         integers = np.rint(group / max(scale, 1e-30))
         return (scale.tobytes(), integers) if dtype == "int8" else (scale.tobytes()[2:], integers + 8)
-    is_rotated = group.size == 256
-    group = ROTATION @ group if is_rotated else group
-    codes = (group < 0) + 2 * (np.abs(group) > 1.25 * np.abs(group).mean()) * (dtype == "int2")
-    levels = np.array(LEVELS[dtype])[codes]
-    scale = abs(np.float32(levels @ group / (levels @ levels)))
-    return (-scale if is_rotated else scale).tobytes()[2:], codes
+    is_sparse = not group.all()
+    has_sign_bit = -group.min() > group.max() if is_sparse else group.size == 256
+    if is_sparse:
+        group = -group if has_sign_bit else group
+        codes = (group > group.max() / 4) + 3 * (group < -group.max() / 4) * (dtype == "int2")
+    else:
+        group = ROTATION @ group if has_sign_bit else group
+        codes = (group < 0) + 2 * (np.abs(group) > 1.25 * np.abs(group).mean()) * (dtype == "int2")
+    levels = np.array((SPARSE_LEVELS if is_sparse else LEVELS)[dtype])[codes]
+    scale = int(np.float32(levels @ group / max(1, levels @ levels)).view("<u4")) >> 16 & 0x7FFE
+    return (scale | int(has_sign_bit) << 15 | is_sparse).to_bytes(2, "little"), codes
 
 
 def encode(values: np.ndarray, dtype: str) -> bytes:
@@ -172,12 +178,17 @@ def decode(data: bytes, dtype: str, max_count: int) -> np.ndarray:
     per_byte, size = 8 // int(dtype[3:]), GROUP_SIZE[dtype]
     if len(data) != 2 * ceil_div(max_count, size) + ceil_div(max_count, per_byte):
         max_count = len(data) // (2 + size // per_byte) * size  # More chunks follow, so all groups are full.
-    scales = decode(data[: 2 * ceil_div(max_count, size)], "bfloat16", 0)
+    headers = np.frombuffer(data, "<u2", ceil_div(max_count, size))
+    is_sparse = headers & (dtype != "int4")
+    scales = decode((headers - is_sparse).tobytes(), "bfloat16", 0)
     packed = np.frombuffer(data, "u1", offset=2 * scales.size)
-    codes = packed[:, None] >> np.arange(0, 8, 8 // per_byte, "u1") & len(LEVELS[dtype]) - 1
-    levels = np.array(LEVELS[dtype], np.float32)[codes.reshape(-1)[:max_count]]
+    codes = (packed[:, None] >> np.arange(0, 8, 8 // per_byte, "u1") & len(LEVELS[dtype]) - 1).reshape(-1)[:max_count]
+    levels = np.array(LEVELS[dtype], np.float32)[codes]
+    if is_sparse.any():
+        signs = np.repeat(is_sparse * np.where(np.signbit(scales), -1, 1), size)[:max_count]
+        levels[signs != 0] = (signs * np.array(SPARSE_LEVELS[dtype])[codes])[signs != 0]
     groups = levels[: max_count // size * size].reshape(-1, size)
-    if (rotated := np.flatnonzero(np.signbit(scales[: len(groups)]))).size:
+    if (rotated := np.flatnonzero((np.signbit(scales) > is_sparse)[: len(groups)])).size:
         groups[rotated] = groups[rotated] @ ROTATION + 0.0  # Adding zero turns -0 into 0.
     return levels * np.repeat(np.abs(scales), size)[:max_count]
 

@@ -62,7 +62,7 @@ class Codec(Protocol):
         """Return the size in bytes of `count` encoded values. It never decreases as `count` grows."""
 
     def encode(self, values: Floats) -> bytes:
-        """Encode a 1-D float32 array so that zeros decode to zeros. Raise NonFiniteError for NaN or infinity."""
+        """Encode a 1-D float32 array so that every zero decodes to zero. Raise NonFiniteError for NaN or infinity."""
 
     def decode(self, payload: Payload, out: Floats) -> None:
         """Decode a payload of `size(len(out))` bytes into `out`.

@@ -23,7 +23,9 @@ from loscar_core.compression.packed_format import (
     MIN_PEAK,
     PEAK_INTEGER,
     ROTATED,
+    SCALE_BITS,
     SIGNS,
+    SPARSE,
 )
 
 _INFINITY_BITS = 0x7F800000
@@ -95,6 +97,32 @@ def _choose_codes(integers: Any, bits: int, codes: Any) -> tuple[float, float]:
 
 
 @_inline
+def _choose_sparse_codes(integers: Any, squares: Any, bits: int, codes: Any) -> tuple[float, float, int]:
+    """Store the codes for a sparse group, and return the sums of `_choose_codes` and the header's flags."""
+    total = np.int32(0)
+    for i in range(GROUP_SIZE):
+        total = np.int32(total + np.int16(abs(integers[i])))
+    threshold = np.int16(squares // (2 * total))
+    positive_sum = negative_sum = positives = negatives = np.int16(0)
+    for i in range(GROUP_SIZE):
+        is_positive = integers[i] > threshold
+        is_negative = integers[i] < np.int16(-threshold)
+        positive_sum = np.int16(positive_sum + (integers[i] if is_positive else np.int16(0)))
+        negative_sum = np.int16(negative_sum - (integers[i] if is_negative else np.int16(0)))
+        positives = np.int16(positives + is_positive)
+        negatives = np.int16(negatives + is_negative)
+        codes[i] = is_positive + 3 * is_negative
+    if bits == 2:
+        return float(positive_sum + negative_sum), float(positives + negatives), SPARSE
+    negates = float(negative_sum) ** 2 / max(negatives, 1) > float(positive_sum) ** 2 / max(positives, 1)
+    for i in range(GROUP_SIZE):
+        codes[i] = codes[i] == (3 if negates else 1)
+    if negates:
+        return float(negative_sum), float(negatives), SPARSE | ROTATED
+    return float(positive_sum), float(positives), SPARSE
+
+
+@_inline
 def _peak_bits(patterns: Any, group: int, size: int) -> Any:
     """Return the bit pattern of the largest magnitude in a row of float32 bit patterns."""
     peak = np.int32(0)
@@ -118,16 +146,19 @@ def _encode_rotating(values: Any, patterns: Any, bits: int, headers: Any, packed
             return False
         peak = np.int32(peak_bits).view(np.float32)
         inverse_step = np.float32(0) if peak < MIN_PEAK else np.float32(PEAK_INTEGER) / peak
-        squares = np.int32(0)
+        squares = zeros = np.int32(0)
         for i in range(GROUP_SIZE):
             integer = np.int32(np.rint(values[group, i] * inverse_step))
             integers[i] = integer
             squares = np.int32(squares + integer * integer)
+            zeros = np.int32(zeros + (values[group, i] == 0))
         product, energy = _choose_codes(integers, bits, codes)
         kept = product * product / energy
         flag = 0
 
-        if kept < MIN_KEPT_FRACTION[bits] * squares:
+        if zeros and squares:
+            product, energy, flag = _choose_sparse_codes(integers, squares, bits, codes)
+        elif kept < MIN_KEPT_FRACTION[bits] * squares:
             for i in range(GROUP_SIZE):
                 integers[i] *= SIGNS[i]
             _hadamard(integers, scratch)
@@ -140,7 +171,7 @@ def _encode_rotating(values: Any, patterns: Any, bits: int, headers: Any, packed
                     codes[i] = rotated_codes[i]
 
         scale = np.float32(min(product / energy * peak / PEAK_INTEGER, MAX_SCALE))
-        headers[group] = (np.float32(scale).view(np.int32) + 0x8000) >> 16 | flag
+        headers[group] = (np.float32(scale).view(np.int32) + 0x10000) >> 16 & SCALE_BITS | flag
         # Each multiplication moves the four codes of a word to its highest byte.
         if bits == 1:
             for i in range(GROUP_SIZE // 8):
@@ -189,14 +220,15 @@ _DECODER_ARGUMENTS = (
 )
 
 
-@_kernel(*_DECODER_ARGUMENTS, _input(types.uint64, 2))
-def _decode_rotating(headers: Any, packed: Any, out: Any, adds: bool, factor: Any, levels_by_byte: Any) -> None:
-    """Decode groups of 256 values. `levels_by_byte` holds four int16 levels in each word."""
+@_kernel(*_DECODER_ARGUMENTS, _input(types.uint16, 1), _input(types.uint64, 2))
+def _decode_rotating(headers: Any, packed: Any, out: Any, adds: bool, factor: Any, offsets: Any, table: Any) -> None:
+    """Decode groups of 256 values. `table` is `PackedCodec.levels_by_byte`, with four int16 levels in each word."""
     levels = np.empty(GROUP_SIZE, np.int16)
     scratch = np.empty(GROUP_SIZE, np.int16)
     rotated = np.empty(GROUP_SIZE, np.float32)
     words = levels.view(np.uint64)
     for group in range(len(out)):
+        levels_by_byte = table[offsets[group] :]
         if packed.shape[1] == GROUP_SIZE // 8:
             for i in range(GROUP_SIZE // 8):
                 byte = packed[group, i]
@@ -204,8 +236,8 @@ def _decode_rotating(headers: Any, packed: Any, out: Any, adds: bool, factor: An
         else:
             for i in range(GROUP_SIZE // 4):
                 words[i] = levels_by_byte[packed[group, i], 0]
-        scale = np.int32((headers[group] & ROTATED - 1) << 16).view(np.float32)
-        if headers[group] & ROTATED:
+        scale = np.int32((headers[group] & SCALE_BITS) << 16).view(np.float32)
+        if headers[group] & (ROTATED | SPARSE) == ROTATED:
             _hadamard(levels, scratch)
             for i in range(GROUP_SIZE):
                 rotated[i] = np.float32(np.int16(levels[i] * SIGNS[i])) * np.float32(1 / HADAMARD_NORM)
@@ -226,13 +258,13 @@ def _decode_int4(headers: Any, packed: Any, out: Any, adds: bool, factor: Any) -
         _store(levels, INT4_GROUP_SIZE, np.int32(headers[group] << 16).view(np.float32), out, group, adds, factor)
 
 
-@_kernel(_input(types.uint8, 2), _input(types.uint8, 1), _output(types.float64, 1))
-def sum_lookups(rows: Any, table: Any, out: Any) -> None:
-    """Store the sum of `table[byte]` over each row of bytes in `out`."""
+@_kernel(_input(types.uint8, 2), _input(types.uint16, 1), _input(types.uint8, 1), _output(types.float64, 1))
+def sum_lookups(rows: Any, offsets: Any, table: Any, out: Any) -> None:
+    """Store the sum of `table[offsets[row] + byte]` over each row of bytes in `out`."""
     for row in range(len(rows)):
         total = 0
         for i in range(rows.shape[1]):
-            total += table[rows[row, i]]
+            total += table[np.uint16(offsets[row] + rows[row, i])]
         out[row] = total
 
 
@@ -260,10 +292,10 @@ def encode(values: Any, bits: int, headers: Any, packed: Any) -> bool:
     return bool(_encode_rotating(values, values.view(np.int32), bits, headers, packed))
 
 
-def decode(headers: Any, packed: Any, levels_by_byte: Any, out: Any, factor: np.float32 | None) -> None:
+def decode(headers: Any, offsets: Any, packed: Any, levels_by_byte: Any, out: Any, factor: np.float32 | None) -> None:
     """Decode each row of `packed` into a row of `out`, or add `factor` times the values to it unless that is None."""
     arguments = (headers, packed, out, factor is not None, np.float32(factor or 0))
     if out.shape[1] == INT4_GROUP_SIZE:
         _decode_int4(*arguments)
     else:
-        _decode_rotating(*arguments, levels_by_byte.view(np.uint64))
+        _decode_rotating(*arguments, offsets, levels_by_byte.view(np.uint64))

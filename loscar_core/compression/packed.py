@@ -7,6 +7,9 @@ Two or four levels cannot represent a group in which a few values dominate, as t
 sparse embeddings. int2 and int1 therefore rotate such a group by a randomized Hadamard transform, after which its
 values are close to normally distributed (Suresh et al., arXiv 1611.00429; Vargaftik et al., arXiv 2105.08339).
 
+Zeros decode to zeros in every codec, so that weights which nobody changes stay exact. In int2 and int1, a group that
+contains a zero is therefore *sparse*: it has other levels, which include 0, and it is never rotated.
+
 This module computes with NumPy. After `load_kernels`, it passes whole groups to compiled loops that give the same bits.
 """
 
@@ -26,7 +29,7 @@ from loscar_core.units import ceil_div
 
 Bytes = NDArray[np.uint8]
 Headers = NDArray[np.uint16]
-"""The bfloat16 bit patterns of the groups' scales. In int2 and int1, the sign bit marks a rotated group."""
+"""The bfloat16 bit patterns of the groups' scales. In int2 and int1, the highest and lowest bits are flags."""
 
 _VALUES_PER_PASS: Final = 1 << 15
 """Number of values that NumPy processes at a time, so that intermediate results stay in the CPU cache."""
@@ -59,20 +62,20 @@ class PackedCodec:
     """Base class of the codecs with several codes per byte.
 
     Args:
-        levels: The level of each code.
+        levels: The level of each code, for each set of levels that a header can select.
         group_size: Number of values that share a scale.
         max_level: Largest magnitude of a decoded value, in units of its scale.
         max_header: Bit pattern of the largest scale that decoders accept.
         scale_mask: The bits of a header that hold the scale.
 
     Attributes:
-        levels_by_byte: The levels of the codes in each byte, int16 of shape (256, codes per byte).
+        levels_by_byte: The levels of the codes in each byte, int16 of shape (256 * sets of levels, codes per byte).
     """
 
     def __init__(
-        self, levels: tuple[int, ...], *, group_size: int, max_level: int, max_header: int, scale_mask: int
+        self, levels: list[tuple[int, ...]], *, group_size: int, max_level: int, max_header: int, scale_mask: int
     ) -> None:
-        self.bits = len(levels).bit_length() - 1
+        self.bits = len(levels[0]).bit_length() - 1
         self.itemsize = self.bits / 8
         self.group_size = group_size
         self._max_level = max_level
@@ -80,8 +83,8 @@ class PackedCodec:
         self._scale_mask = np.uint16(scale_mask)
         self._codes_per_byte = 8 // self.bits
         self._group_bytes = group_size // self._codes_per_byte
-        codes = np.arange(256)[:, np.newaxis] >> np.arange(0, 8, self.bits) & len(levels) - 1
-        self.levels_by_byte = np.array(levels, np.int16)[codes]
+        codes = np.arange(256)[:, np.newaxis] >> np.arange(0, 8, self.bits) & len(levels[0]) - 1
+        self.levels_by_byte = np.concatenate([np.array(level_set, np.int16)[codes] for level_set in levels])
         self._squares_by_byte = np.square(self.levels_by_byte).sum(axis=1).astype(np.uint8)
         # Maps a byte to the levels of its codes. A void dtype is copied as raw bytes and needs no alignment.
         self._table = self.levels_by_byte.astype(np.float32).view(f"V{4 * self._codes_per_byte}").ravel()
@@ -147,29 +150,38 @@ class PackedCodec:
         groups = count // self.group_size
         # A rotation preserves the norm, so the levels of the codes suffice.
         sums = np.full(headers.size, self.group_size, np.float64)
-        if self.bits > 1:
+        offsets = self.table_offsets(headers)
+        if self.bits > 1 or offsets.any():
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
             if _kernels is None:
-                sums[:groups] = self._squares_by_byte.take(rows).sum(axis=1)
+                sums[:groups] = self._squares_by_byte.take(rows + offsets[:groups, np.newaxis]).sum(axis=1)
             else:
-                _kernels.sum_lookups(rows, self._squares_by_byte, sums)
+                _kernels.sum_lookups(rows, offsets, self._squares_by_byte, sums)
         if groups < headers.size:
-            rest = self.levels_by_byte[packed[groups * self._group_bytes :]].reshape(-1)[: count % self.group_size]
+            entries = packed[groups * self._group_bytes :] + offsets[-1:]
+            rest = self.levels_by_byte[entries].reshape(-1)[: count % self.group_size]
             sums[-1] = np.square(rest).sum()
         sums *= np.square(self._scales(headers), dtype=np.float64)
         return sums
+
+    def table_offsets(self, headers: Headers) -> NDArray[np.uint16]:
+        """Return for each group the row of `levels_by_byte` at which its set of levels begins."""
+        if self.bits == 4:
+            return np.zeros(headers.size, np.uint16)
+        return np.asarray((headers & fmt.SPARSE) << (8 + (headers >> 15)), np.uint16)
 
     def _decode(self, payload: Payload, out: Floats, factor: np.float32 | None) -> None:
         """Store the decoded values in `out` if `factor` is None, and otherwise add their multiple to it."""
         headers, packed = self._split(np.frombuffer(payload, np.uint8), out.size)
         self._validate(headers)
+        offsets = self.table_offsets(headers)
         done = 0
         if _kernels is not None:
             groups = out.size // self.group_size
             done = groups * self.group_size
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
             target = out[:done].reshape(groups, self.group_size)
-            _kernels.decode(headers, rows, self.levels_by_byte, target, factor)
+            _kernels.decode(headers, offsets, rows, self.levels_by_byte, target, factor)
         for start in range(done, out.size, _VALUES_PER_PASS):
             target = out[start : start + _VALUES_PER_PASS]
             first, groups = start // self.group_size, ceil_div(target.size, self.group_size)
@@ -179,10 +191,11 @@ class PackedCodec:
             levels = target if is_in_place else np.zeros(groups * self.group_size, np.float32)
             # Every byte is in the table; the default mode would copy the output.
             entries = levels[: code_bytes.size * self._codes_per_byte].view(self._table.dtype)
-            self._table.take(code_bytes, out=entries, mode="clip")
+            table_rows = code_bytes + offsets[first : first + groups].repeat(self._group_bytes)[: code_bytes.size]
+            self._table.take(table_rows, out=entries, mode="clip")
             block = levels.reshape(groups, self.group_size)
             if self.bits < 4:
-                _rotate_back(block, np.flatnonzero(block_headers[: target.size // self.group_size] >= fmt.ROTATED))
+                _rotate_back(block, np.flatnonzero(is_rotated(block_headers[: target.size // self.group_size])))
             block *= self._scales(block_headers)[:, np.newaxis]
             if factor is not None:
                 levels *= factor
@@ -227,7 +240,7 @@ class Int4Codec(PackedCodec):
 
     def __init__(self) -> None:
         max_header = int((np.finfo(np.float32).max / np.float32(7)).view(np.uint32)) >> 16
-        levels = (0, *range(-7, 8))
+        levels = [(0, *range(-7, 8))]
         super().__init__(levels, group_size=fmt.INT4_GROUP_SIZE, max_level=7, max_header=max_header, scale_mask=0xFFFF)
 
     def _quantize(self, groups: Floats, peaks: Floats, padding: int) -> tuple[NDArray[np.uint32], Bytes]:
@@ -241,8 +254,8 @@ class RotatingCodec(PackedCodec):
     """Quantizes to the levels ±1 (int1), or ±1 and ±3 (int2), after a rotation if that gives a smaller error.
 
     For any input, the quantization error is smaller than the input, so error feedback stays bounded. Values of equal
-    magnitude keep their size, and a group of zeros decodes to zeros. A zero among other values does not; error feedback
-    takes that error back in later rounds.
+    magnitude keep their size. A sparse group has the levels 0 and ±1 in int2. In int1 it has 0 and either 1 or -1, and
+    error feedback sends the values of the other sign in a later round.
 
     The encoder first rounds each group to integers of eight bits. All sums are then exact, in whichever order NumPy or
     a compiled loop adds them.
@@ -250,12 +263,13 @@ class RotatingCodec(PackedCodec):
 
     def __init__(self, bits: int) -> None:
         levels = (1, -1, 3, -3)[: 1 << bits]
+        sparse_levels = (0, 1) if bits == 1 else (0, 1, 0, -1)
         super().__init__(
-            levels,
+            [levels, sparse_levels, tuple(-level for level in sparse_levels)],
             group_size=fmt.GROUP_SIZE,
             max_level=max(levels) * fmt.HADAMARD_NORM,
             max_header=int(np.float32(fmt.MAX_SCALE).view(np.uint32)) >> 16,
-            scale_mask=fmt.ROTATED - 1,
+            scale_mask=fmt.SCALE_BITS,
         )
 
     def _quantize(self, groups: Floats, peaks: Floats, padding: int) -> tuple[NDArray[np.uint32], Bytes]:
@@ -267,7 +281,15 @@ class RotatingCodec(PackedCodec):
         kept = products * products / energies
         flags = np.zeros(len(groups), np.uint32)
 
-        poor = np.flatnonzero(kept < fmt.MIN_KEPT_FRACTION[self.bits] * squares)
+        has_zero = np.asarray(~groups.all(axis=1))
+        has_zero[-1] = not groups[-1, : fmt.GROUP_SIZE - padding].all()
+        sparse = np.flatnonzero(has_zero & (squares > 0))
+        if sparse.size:
+            codes[sparse], products[sparse], energies[sparse], flags[sparse] = self._choose_sparse_codes(
+                integers[sparse], squares[sparse]
+            )
+
+        poor = np.flatnonzero(~has_zero & (kept < fmt.MIN_KEPT_FRACTION[self.bits] * squares))
         if padding:
             poor = poor[poor < len(groups) - 1]
         if poor.size:
@@ -286,7 +308,7 @@ class RotatingCodec(PackedCodec):
         # This scale minimizes the squared error. A larger one would keep the update's length, but its noise is harmful
         # when averages are rare.
         scales = np.minimum(products / energies * peaks / fmt.PEAK_INTEGER, fmt.MAX_SCALE)
-        headers = (scales.astype(np.float32).view(np.uint32) + 0x8000) >> 16 | flags
+        headers = (scales.astype(np.float32).view(np.uint32) + 0x10000) >> 16 & fmt.SCALE_BITS | flags
         return headers.astype(np.uint32, copy=False), codes
 
     def _choose_codes(self, integers: Floats, padding: int) -> tuple[Bytes, NDArray[np.float64], NDArray[np.float64]]:
@@ -305,6 +327,26 @@ class RotatingCodec(PackedCodec):
             products += 2 * np.einsum("ij,ij->i", magnitudes, large)
             energies += 8 * np.einsum("ij->i", large)
         return codes, products, energies
+
+    def _choose_sparse_codes(self, integers: Floats, squares: NDArray[np.float64]) -> tuple[np.ndarray, ...]:
+        """Return the results of `_choose_codes` and the header flags for sparse groups with these sums of squares."""
+        # Σx² / 2Σ|x| is the best threshold for normally distributed values, ignores zeros, and rises with outliers.
+        thresholds = (squares // (2 * np.einsum("ij->i", np.abs(integers)))).astype(np.float32)[:, np.newaxis]
+        signs = np.stack((integers > thresholds, integers < -thresholds))
+        products = np.abs(np.einsum("sij,ij->si", signs, integers), dtype=np.float64)
+        counts = signs.sum(axis=2)
+        if self.bits == 2:
+            codes = signs[0] + np.uint8(3) * signs[1]
+            return codes, products.sum(axis=0), counts.sum(axis=0), np.full(len(codes), fmt.SPARSE)
+        better = np.argmax(products * products / np.maximum(counts, 1), axis=0)
+        chosen = better, np.arange(len(integers))
+        return signs[chosen], products[chosen], counts[chosen], fmt.SPARSE | fmt.ROTATED * better
+
+
+def is_rotated(headers: Headers) -> NDArray[np.bool_]:
+    """Return whether each header of int2 or int1 marks a rotated group."""
+    rotated: NDArray[np.bool_] = headers & (fmt.ROTATED | fmt.SPARSE) == fmt.ROTATED
+    return rotated
 
 
 def _hadamard(rows: Floats) -> Floats:

@@ -19,7 +19,11 @@ INT4_GROUP_SIZE: Final = 128
 GROUP_SIZE: Final = 256
 """Number of values that share a scale in int2 and int1, and that are rotated together."""
 ROTATED: Final = 0x8000
-"""The bit of a group's header that marks a rotated group."""
+"""The bit of a group's header that marks a rotated group, unless the group is sparse."""
+SPARSE: Final = 0x0001
+"""The bit of a group's header that selects levels which include 0. The bit `ROTATED` then negates these levels."""
+SCALE_BITS: Final = 0x7FFE
+"""The bits of such a header that hold the scale."""
 SIGNS: Final = 1 - 2 * np.unpackbits(
     np.frombuffer(hashlib.sha256(b"loscar").digest(), np.uint8), bitorder="little"
 ).astype(np.int16)

@@ -52,7 +52,7 @@ class Aggregation(StrEnum):
     """How the server combines the workers' updates in a round: as a plain mean, or as a weighted and rescaled mean."""
 
     ADAPTIVE = "adaptive"
-    """Weights follow the workers' recent steps, and the aggregate is longer where the updates disagree."""
+    """Weights follow the workers' recent work, and the aggregate is longer where the updates disagree."""
     EQUAL = "equal"
     """The same rule with equal weights, for workers that hold different data."""
     MEAN = "mean"

@@ -38,7 +38,7 @@ def test_values() -> None:
 
 
 def test_rotated_values_match_the_test_vectors() -> None:
-    values = np.zeros(256, np.float32)
+    values = np.full(256, 1 / 1024, np.float32)
     values[[1, 70, 200]] = 4, -2, 1
     for name, coded, decoded in table("Rotated values"):
         assert encode(values, WireDtype(name)).hex() == coded

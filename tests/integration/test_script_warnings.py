@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import SGD
 
 import loscar
+from loscar._torch import module_calls
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
 
@@ -52,7 +53,7 @@ def fingerprint(
             forward(torch.randn(4, 6, generator=data)).backward()
             optimizer.step()
             optimizer.zero_grad()
-        assert nn.Module._compiled_call_impl is None, "later steps are not observed"
+        assert run._batches.record_call not in module_calls._thread_ids, "later steps are not observed"
         assert run.session is not None
         run.session.close()
     return run.session.internals.servers.stats.batch_fingerprint

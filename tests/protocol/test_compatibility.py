@@ -24,7 +24,7 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
     "messages": "01a30261",
-    "values": "6d5a3512",
+    "values": "b8353d82",
     "indices": "d8863ca5",
     "selections": "734574ae",
     "conversation": "fa312652",

@@ -51,6 +51,19 @@ def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: st
     assert not any(run.logged(ALARM) for run in runs)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("optimizer", "lr"), [("sgd", 0.1), ("adam", 0.01), ("adam", 0.002)])
+def test_different_batch_sizes_learn_as_well_as_the_better_machine(optimizer: str, lr: float) -> None:
+    """The many small steps are mostly noise at the high rates, but they beat the few large steps at the low rate."""
+    tuned = Imitation(optimizer)
+    tuned.lr = lr
+    large, small, together = (
+        FaultyFleet(tuned, speeds, steps=500, batch_sizes=sizes).loss()
+        for speeds, sizes in (([0.25], (256,)), ([1], (4,)), ([0.25, 1], (256, 4)))
+    )
+    assert together <= 1.01 * min(large, small)
+
+
 def test_plain_mean_is_diluted_by_a_slow_worker_and_logs_a_warning() -> None:
     run = FaultyFleet(task(), [1, 0.1], config={"aggregation": Aggregation.MEAN})
     assert run.loss() > 1.2 * loss_alone()

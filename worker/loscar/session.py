@@ -31,6 +31,7 @@ from loscar._sync.ddp_ranks import RankBroadcast, multi_rank_split_error
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.pickled_session import PickledSessionStub
 from loscar._sync.progress_log import ProgressLogger
+from loscar._sync.sample_counter import SampleCounter
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.status import SessionStatus
 from loscar._sync.step_counter import StepCounter
@@ -55,7 +56,7 @@ from loscar_core.errors import (
     StopDeniedError,
 )
 from loscar_core.protocol.allreduce import AllReduceChunk
-from loscar_core.protocol.config import FinalRound
+from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import tensor_offsets
@@ -72,6 +73,7 @@ WAIT_POLL_INTERVAL_S = 1.0
 ALL_REDUCE_POLL_S = 0.1
 MAX_ERROR_DETAIL_LENGTH = 500
 NUM_COMPARED_EDITED_VALUES = 1024
+SAMPLE_WARNING_STEP = 20
 
 FINAL_COMPARISON_TIMEOUT_S = 3.0
 """Seconds for which a worker whose loop has edited the final model waits for the others, to compare their models."""
@@ -142,6 +144,7 @@ class Session:
         self._flat_model = flat_model
         self._ranks = ranks
         self._step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
+        self._samples = SampleCounter(flat_model.parameters)
         self.internals = SessionInternals(flat_model, self._step_counter, ranks)
         self._merge_check = MergeCheck(flat_model)
         self._final_weights_check = FinalWeightsCheck(flat_model)
@@ -156,6 +159,7 @@ class Session:
         self._warned_about_late_steps = False
         self._backward_losses = BackwardLossObserver()
         self._edits = EditObserver(flat_model.parameters, flat_model.shadow_weights.trains_model, self._on_edit)
+        self._warned_about_samples = False
 
         def join() -> None:
             servers = self.internals.servers = make_servers()
@@ -181,6 +185,8 @@ class Session:
         self._merge_check.register_hooks()
         self._final_weights_check.register_hooks()
         post_step_hook.add_listener(self._step_counter.on_optimizer_step)
+        if self.internals.servers is not None and not (self.finished or self.status.splits_work):
+            self._samples.start_observing()
 
     def _call(self, description: str, function: Callable[[], T]) -> T:
         """Call `function` in the process that talks to the servers. With several ranks, all get rank 0's result."""
@@ -280,7 +286,7 @@ class Session:
 
     # --- Training -------------------------------------------------------------------------------------------
 
-    def step(self, loss: Tensor | float | None = None) -> None:
+    def step(self, loss: Tensor | float | None = None, *, samples: int | None = None) -> None:
         """Count an optimizer step, and when due, send parameters to the server and merge the averages it returned.
 
         Call this after every optimizer step. With `overlap_steps="auto"`, it waits for the network only at the end of
@@ -293,9 +299,12 @@ class Session:
             loss: The loss of this step, for the server's status and its divergence guard. A tensor of any shape is
                 averaged and read in the background, so training does not wait for a GPU. If the loop never reports a
                 loss, the session takes the sum of the step's backward passes.
+            samples: Number of samples or tokens in this step on this rank, including accumulated batches. The server
+                weights the workers by it, so pass it on all of them or on none. By default, the session counts the
+                inputs of the model.
 
         Raises:
-            ConfigError: If the optimizer overwrites the merged averages.
+            ConfigError: If `samples` is not a positive integer, or the optimizer overwrites the merged averages.
             ModelChangedError: If a trainable parameter was added or replaced after `join`.
             NonFiniteError: If the model has contained NaN or infinity for 100 steps.
             ServerLostError: If no server was reachable for `NetworkOptions.server_timeout_s`.
@@ -308,12 +317,14 @@ class Session:
             >>> session.steps
             1
         """
+        if samples is not None:
+            self._samples.report(samples)
         if loss is not None and not self._step_counter.is_step_skipped and not self.finished:
             self.report_loss(loss)
         self._step_counter.on_session_step(may_defer=not self.closed)
 
     def register_optimizer(self, optimizer: Optimizer) -> None:
-        """Count every step of an optimizer automatically. Afterward, `step` only reports the loss.
+        """Count every step of an optimizer automatically. Afterward, `step` only reports its arguments.
 
         Args:
             optimizer: An optimizer that trains the model. It replaces any optimizer that was registered before.
@@ -388,6 +399,7 @@ class Session:
             )
         started_s = time.perf_counter()
         idle_before_s = stats.idle_s
+        self._count_samples()
         servers.record_step()
         data_cursors.on_step()
         if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
@@ -406,6 +418,24 @@ class Session:
             self._merge_check.close()
         self._flat_model.frozen_check.on_step(is_last=servers.finished)
 
+    def _count_samples(self) -> None:
+        """Update the number of samples per step, and warn once if the server needs it but it is unknown."""
+        run = self._servers.primary.communicator.status
+        assert run.config is not None
+        if run.config.split_work:  # The server assigns the work itself.
+            return
+        samples = self._samples.on_step() * (1 if self._ranks is None else self._ranks.world_size)
+        self._servers.stats.samples_per_step = samples
+        is_needed = run.members > 1 and run.config.aggregation_rule is Aggregation.ADAPTIVE
+        is_unknown = not samples and self._samples.num_steps > SAMPLE_WARNING_STEP
+        if is_needed and is_unknown and not self._warned_about_samples:
+            self._warned_about_samples = True
+            log.warning(
+                "%s cannot see how many samples its steps contain, so the server weights it by its steps. Use the same "
+                "batch size on all workers, or call session.step(loss, samples=N)",
+                self.name,
+            )
+
     def _synchronize(self) -> None:
         """Merge received updates and copy out model values for open rounds, blocking until the next step is allowed."""
         while True:
@@ -422,6 +452,7 @@ class Session:
         if self._flat_model.versions != model_versions:
             self._flat_model.constraints.apply()
         if servers.finished:
+            self._samples.stop_observing()
             self.internals.on_final_model()
         return result
 
@@ -875,6 +906,7 @@ class Session:
         self._merge_check.close()
         self._final_weights_check.close()
         post_step_hook.remove_listener(self._step_counter.on_optimizer_step)
+        self._samples.stop_observing()
         self._flat_model.constraints.close()
         self._backward_losses.close()
         self._edits.close()

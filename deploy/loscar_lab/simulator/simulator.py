@@ -155,6 +155,7 @@ class Simulation:
             hooks=SessionHooks(on_round=partial(self._record_round, index)),
         )
         trainer = Trainer(plan.task, model, self._method, self._make_batches(index, incarnation))
+        session.stats.samples_per_step = trainer.batches.batch_size
         model.train()
         if predecessor is None:
             link = plan.links[index]

@@ -10,8 +10,8 @@ change only when the round is committed. The server then adds the encoded aggreg
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -43,8 +43,10 @@ from loscar_core.protocol.model_buffers import (
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, indexer_size
+from loscar_core.server.aggregation.rare_rows import Progress, RowIndex, find_rare_rows
 from loscar_core.server.aggregation.update_rule import BucketWeights, EncodedUpdate, aggregate, block_norms
 from loscar_core.server.config import ServerLimits
+from loscar_core.units import ceil_div
 
 WeightFn = Callable[[Bucket, Mapping[int, float]], BucketWeights]
 """Returns the weights of a bucket's contributions, given their root mean squares by slot, in slot order."""
@@ -85,6 +87,7 @@ class BucketSum:
         received: CRC of each complete contribution, or `ALL_ZERO_BUCKET_CRC`.
         norms: `block_norms` of each complete contribution that has parameter values.
         weights: Weights of the contributions; None while the bucket is open.
+        agreements: The mean cosine between the contributions, once the aggregation has computed it.
         aggregate_chunks: The encoded aggregate; None while the bucket is open.
     """
 
@@ -97,6 +100,7 @@ class BucketSum:
     received: dict[int, int] = field(default_factory=dict)
     norms: dict[int, Floats] = field(default_factory=dict)
     weights: BucketWeights | None = None
+    agreements: list[float] = field(default_factory=list)
     aggregate_chunks: list[AggregateChunk] | None = None
 
     @property
@@ -182,12 +186,28 @@ class BucketSum:
         squares = {slot: np.square(norms, dtype=np.float64).sum() for slot, norms in self.norms.items()}
         return {slot: math.sqrt(squares.get(slot, 0.0) / self.bucket.size) for slot in sorted(self.received)}
 
+    def progress_by_slot(self, stepped_slots: Collection[int]) -> dict[int, Progress]:
+        """Return the contributions that have a weight, and that contain either changes or optimizer steps."""
+        assert self.weights is not None
+        assert self.weights.speeds is not None
+        no_norms = np.zeros(ceil_div(self.bucket.size, QUANTIZATION_BLOCK_SIZE), np.float32)
+        progress = {}
+        for slot, speed, scale in zip(self.included, self.weights.speeds, self.weights.scales, strict=True):
+            if speed * scale > 0 and (slot in self.norms or slot in stepped_slots):
+                norms = self.norms.get(slot, no_norms)
+                progress[slot] = Progress(self._update(slot), norms, speed, noise_norms=norms)
+        return progress
+
+    def _update(self, slot: int) -> Floats | EncodedUpdate:
+        return self.encoded[slot] if slot in self.encoded else self.decoded[slot]
+
     def aggregate(self, out: Floats) -> None:
         """Combine the complete contributions in slot order, and write the result into `out`."""
         assert self.weights is not None
         slots = self.included
-        updates = [self.encoded[slot] if slot in self.encoded else self.decoded[slot] for slot in slots]
-        aggregate(self.weights, updates, self.bucket.size, [self.norms.get(slot) for slot in slots], out)
+        updates = [self._update(slot) for slot in slots]
+        norms = [self.norms.get(slot) for slot in slots]
+        aggregate(self.weights, updates, self.bucket.size, norms, out, self.agreements.append)
 
     def close(self, aggregate_chunks: list[AggregateChunk]) -> None:
         """Store the encoded aggregate, and free the contributions."""
@@ -227,6 +247,7 @@ class RoundAccumulator:
         slots: Incarnation of each worker that the round is opened for, by slot.
         weight_fn: Called when a bucket is closed, to get the weights of its contributions.
         reusable_array: `residual_storage` of an earlier round. Reusing it avoids page faults.
+        rows: The rows of the model, or None to average rare rows like all others.
 
     Attributes:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
@@ -244,6 +265,7 @@ class RoundAccumulator:
         limits: ServerLimits,
         weight_fn: WeightFn,
         reusable_array: Floats | None = None,
+        rows: RowIndex | None = None,
     ) -> None:
         num_parameters = replica.vector.size
         self.plan = plan
@@ -268,6 +290,8 @@ class RoundAccumulator:
         self._replica = replica
         self.residual = residual
         self._weight_fn = weight_fn
+        self._rows = rows
+        self._stepped_slots: set[int] = set()
 
     @property
     def parameter_buckets(self) -> list[Bucket]:
@@ -331,6 +355,10 @@ class RoundAccumulator:
         """Return the weights of each closed bucket."""
         return [state.weights for state in self._sums if state.weights is not None]
 
+    def agreements(self) -> list[float]:
+        """Return the mean cosine between the contributions for each closed bucket that has one."""
+        return [cosine for state in self._sums for cosine in state.agreements]
+
     @property
     def aggregate_bytes(self) -> int:
         """Payload size of the averages that were computed so far."""
@@ -384,6 +412,8 @@ class RoundAccumulator:
         state = self._sums[message.bucket]
         if message.bucket == 0 and message.offset == 0 and slot not in state.received:
             self._run_steps[slot] = message.run_steps
+        if message.update_steps:
+            self._stepped_slots.add(slot)
         # Other buckets may come first, so only a chunk of the incomplete one shows whether the worker begins again.
         if slot in self._interrupted_slots and self._num_received(state, slot):
             self._interrupted_slots.remove(slot)
@@ -463,6 +493,26 @@ class RoundAccumulator:
         """Write the update of the global model for the bucket of `state` into `out`."""
         state.aggregate(out)
 
+    def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
+        """Return the updates, by slot, that show who has trained the rows at the coordinates `selected`."""
+        return state.progress_by_slot(self._stepped_slots)
+
+    def _mark_rare_rows(self, state: BucketSum) -> None:
+        """Add the rare rows of a bucket to its weights."""
+        assert state.weights is not None
+        if self._rows is None or state.weights.speeds is None:
+            return
+        selected = slice_indexer(self.indexer, slice(state.bucket.start, state.bucket.stop))
+        progress = self._progress_to_compare(state, selected)
+        if len(progress) < 2:
+            return
+        model = self._replica.vector[selected]
+        found = find_rare_rows(list(progress.values()), self._rows.starts(selected), model, state.wire_dtype)
+        by_slot = dict(zip(progress, found, strict=True))
+        rare_rows = tuple(by_slot.get(slot, ()) for slot in state.included)
+        if any(rare_rows):
+            state.weights = replace(state.weights, rare_rows=rare_rows)
+
     def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
         """Close a bucket of parameters, and return the result as messages, quantized with error feedback.
 
@@ -470,6 +520,7 @@ class RoundAccumulator:
         """
         bucket, wire_dtype = state.bucket, state.wire_dtype
         positions = slice(bucket.start, bucket.stop)
+        self._mark_rare_rows(state)
         encode: Callable[[Floats, WireDtype], Payload]
         if self.residual is None:
             update, encode = np.empty(bucket.size, np.float32), encode_view

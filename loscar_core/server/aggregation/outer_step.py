@@ -21,6 +21,7 @@ so that all partial sums are exact. The result then has the same bits with every
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
 
@@ -140,11 +141,17 @@ class OuterStep:
             np.multiply(filled, values != 0, out=values)
 
 
-class MatrixIndex:
-    """Finds the weight matrices within a range of the coordinates of `layout`, whose first and last tensor may be cut.
+def row_width(shape: Sequence[int]) -> int:
+    """Return the number of values in a row of a tensor.
 
     The rows of a convolution are its output channels. Stacked matrices, such as experts, count as one tall matrix.
     """
+    is_stack = len(shape) == 3 and shape[-1] > MAX_KERNEL_SIZE
+    return shape[-1] if is_stack or len(shape) == 1 else prod(shape[1:])
+
+
+class MatrixIndex:
+    """Finds the weight matrices within a range of coordinates of `layout`, whose first and last tensor may be cut."""
 
     def __init__(self, layout: Layout) -> None:
         self._matrices: list[MatrixSpan] = []
@@ -152,7 +159,7 @@ class MatrixIndex:
             tensor, first, _ = spec.origin()
             shape = [side for side in tensor.shape if side != 1]
             if len(shape) > 1 and spec.size:
-                width = shape[-1] if len(shape) == 3 and shape[-1] > MAX_KERNEL_SIZE else prod(shape[1:])
+                width = row_width(shape)
                 self._matrices.append(MatrixSpan(start, start + spec.size, width, first % width))
         self._stops = [matrix.stop for matrix in self._matrices]
 

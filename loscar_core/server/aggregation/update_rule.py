@@ -15,10 +15,10 @@ when workers hold different data. Extrapolating those makes training oscillate, 
 The first term of L is a mean of ‖δᵢ‖ / sᵢ, the length that each update would have at full speed, with weights sᵢ⁴.
 With equal speeds and ρ = 1 the rule is the plain mean. The denominators of L also count workers whose updates will
 arrive later, so that their work is not applied twice. The second term of L is the mean length over the n working
-members. It bounds the harm of a false step count, and it lets a slow worker train embedding rows that no fast worker
-touches.
+members. It bounds the harm of a false step count.
 
-The outer step (outer_step.py) then reshapes the updates of the weight matrices.
+A row that only some workers have trained (rare_rows.py) gets the mean of their updates instead. The outer step
+(outer_step.py) then reshapes the updates of the weight matrices.
 
 The exponents were chosen by measurement (docs/concepts/algorithm.md). Decoupled DiLoCo (arXiv 2604.21428) has a related
 rule for whole tensors. The server and the audits share this module, so both compute the same bits.
@@ -26,7 +26,7 @@ rule for whole tensors. The server and the audits share this module, so both com
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -61,6 +61,8 @@ class BucketWeights:
             that point in different directions. With 0, the result is not lengthened.
         outer_step: The outer step that follows the weighted mean, or None.
         deferred_slots: The contributions that the bucket leaves out for now. They have no entry in the other tuples.
+        rare_rows: For each update, the rare rows that it has trained, as half-open ranges of positions: start, stop,
+            start and so on. Empty if the bucket has no rare rows.
     """
 
     scales: tuple[float, ...]
@@ -70,6 +72,7 @@ class BucketWeights:
     extrapolation_exponent: float = 0.0
     outer_step: OuterStep | None = None
     deferred_slots: tuple[int, ...] = ()
+    rare_rows: tuple[tuple[int, ...], ...] = ()
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:
@@ -92,6 +95,15 @@ class EncodedUpdate:
         for payload, count in self.chunks:
             decode_add(payload, self.wire_dtype, total[start : start + count], weight)
             start += count
+
+
+def decoded(update: Floats | EncodedUpdate, size: int) -> Floats:
+    """Return an update of `size` values as a float32 array, which must not be changed."""
+    if not isinstance(update, EncodedUpdate):
+        return update
+    values = np.zeros(size, np.float32)
+    update.add_to(values)
+    return values
 
 
 def block_norms(values: Floats, wire_dtype: WireDtype = WireDtype.FLOAT32) -> Floats:
@@ -128,14 +140,17 @@ def aggregate(
     size: int,
     known_norms: Sequence[Floats | None] | None = None,
     out: Floats | None = None,
+    on_agreement: Callable[[float], None] = lambda _: None,
 ) -> Floats:
     """Combine the workers' updates for one bucket by a speed-weighted, rescaled or a plain mean.
 
     Args:
         updates: One float32 array of shape (size,) or encoded update per entry of `weights.scales`. None is changed.
+            With `weights.rare_rows`, they are iterated twice.
         known_norms: `block_norms` of each update where the caller has computed them already, and otherwise None.
             An encoded update needs them.
         out: Contiguous float32 array of shape (size,) that receives the result, or None to allocate one.
+        on_agreement: Called with the mean cosine between the updates, if the rule computes it.
 
     Returns:
         The update of the global model, a float32 array of shape (size,).
@@ -177,8 +192,8 @@ def aggregate(
     agreement = None
     if weights.extrapolation_exponent and len(lengths) > 1:
         total_length = block_norms(total)
-        if weights.outer_step is not None:
-            agreement = _mean_cosine(weighted, total_length)
+        if (agreement := _mean_cosine(weighted, total_length)) is not None:
+            on_agreement(agreement)
         disagreement = safe_ratio(summed_length, total_length, fill=1.0)
         disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
         max_extrapolation = np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR)
@@ -186,9 +201,23 @@ def aggregate(
     blocks, rest = _split_into_blocks(total)
     blocks *= factors[: len(blocks), np.newaxis].astype(np.float32)
     rest *= np.float32(factors[-1])
+    if weights.rare_rows:
+        _average_rare_rows(total, weights, updates)
     if weights.outer_step is not None:
         weights.outer_step.apply(total, agreement)
     return total
+
+
+def _average_rare_rows(total: Floats, weights: BucketWeights, updates: Iterable[Floats | EncodedUpdate]) -> None:
+    """Replace each rare row of `total` by the weighted mean of the updates that have trained it."""
+    sums, weight_sums = np.zeros((2, total.size), np.float32)
+    for ranges, weight, update in zip(weights.rare_rows, weights.buffer_weights, updates, strict=True):
+        if ranges:
+            lengths = np.diff([0, *ranges, total.size])
+            row_weights = np.repeat(np.resize(np.array([0, weight], np.float32), lengths.size), lengths)
+            sums += row_weights * decoded(update, total.size)
+            weight_sums += row_weights
+    np.divide(sums, weight_sums, out=total, where=weight_sums > 0)
 
 
 def _mean_cosine(lengths: np.ndarray, total_length: Floats) -> float | None:

@@ -5,7 +5,10 @@ Synchronous rounds, final rounds and the asynchronous rounds of stragglers all g
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
+
+import numpy as np
 
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -19,6 +22,13 @@ from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, U
 
 MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
+
+BATCH_SIZE_AGREEMENT = 0.3, 0.45
+"""Batch sizes cease to count while the mean cosine between the updates rises from the first value to the second.
+
+Updates that agree are not limited by gradient noise. The batches then exceed the critical batch size, above which only
+more steps bring more progress (McCandlish et al., arXiv 1812.06162).
+"""
 
 
 class ContributionWeighting:
@@ -34,12 +44,20 @@ class ContributionWeighting:
         self.guard = DivergenceGuard(divergence_factor)
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
+        self._splits_work = config.split_work
+        self._agreement = 0.0  # Moving average over about two sweeps.
         self._matrices = None if config.setting_without_outer_step else MatrixIndex(layout)
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names)
         self.guard.retain_workers(names)
+
+    def on_round_committed(self, plan: RoundPlan, agreements: Sequence[float]) -> None:
+        """Record the mean cosine between the workers' updates in each bucket that has one."""
+        if agreements:
+            rate = plan.count / self._num_parameters / 2
+            self._agreement += rate * (sum(agreements) / len(agreements) - self._agreement)
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent work, leaving out workers whose updates are being discarded."""
@@ -88,8 +106,9 @@ class ContributionWeighting:
             # Stale updates are worth less than fresh ones, so reserving weight for stragglers would slow down learning.
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
+        leader = max(speeds, key=speeds.__getitem__, default="")
         return BucketWeights(
-            scales=tuple(0.0 if name in suspects else self.work.stale_update_discount(name) for name in rms_by_worker),
+            scales=tuple(0.0 if name in suspects else self._scale(name, leader) for name in rms_by_worker),
             total_weight=max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing)),
             speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
@@ -99,6 +118,20 @@ class ContributionWeighting:
             else 0.0,
             outer_step=self._plan_outer_step(plan, bucket, rms_by_worker.keys() - suspects),
         )
+
+    def _scale(self, name: str, leader: str) -> float:
+        """Return the factor for a worker's update, given the worker that does the most work."""
+        scale = self.work.stale_update_discount(name)
+        if self.aggregation is Aggregation.ADAPTIVE and not self._splits_work:
+            # The noise of a step grows with the inverse square root of its batch size.
+            ratio = self._step_worth(name) / self._step_worth(leader)
+            scale *= math.sqrt(min(1.0, max(MIN_RELATIVE_WORKER_SPEED, ratio)))
+        return scale
+
+    def _step_worth(self, name: str) -> float:
+        """Return the work in one of the worker's steps, as far as more samples make a step better."""
+        exponent = 1.0 if self._splits_work else np.interp(self._agreement, BATCH_SIZE_AGREEMENT, (1, 0))
+        return math.pow(self.work.step_size(name), exponent)
 
     def _plan_outer_step(self, plan: RoundPlan, bucket: Bucket, contributors: Collection[str]) -> OuterStep | None:
         """Return the outer step for a bucket. Final rounds have none, because no training could correct its errors."""
@@ -114,8 +147,9 @@ class ContributionWeighting:
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""
-        steps = {name: self.work.recent_work(name) for name in workers}
-        fastest = max((count for count in steps.values() if count is not None), default=0.0)
+        steps = {name: self.work.recent_steps(name) for name in workers}
+        work = {name: count * self._step_worth(name) for name, count in steps.items() if count is not None}
+        fastest = max(work.values(), default=0.0)
         if self.aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)
-        return {name: 1.0 if count is None else count / fastest for name, count in steps.items()}
+        return {name: work.get(name, fastest) / fastest for name in workers}

@@ -25,9 +25,11 @@ from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind, indexer_size
+from loscar_core.selection.selectors import TOP_K_SELECTIONS, Indexer, SelectionKind, indexer_size
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
+from loscar_core.server.aggregation.rare_rows import Progress
+from loscar_core.server.aggregation.update_rule import block_norms
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
@@ -60,6 +62,9 @@ return.
 
 MAX_ASYNC_FINAL_ROUNDS = 8
 """Maximum number of rounds in which a straggler sends its remaining progress at the end of the run."""
+
+MAX_REPLY_SHRINKAGE = 4
+"""Assumed factor by which the previous reply to a straggler, a whole sweep ago, was longer than the current one."""
 
 
 def straggler_unsupported_reason(aggregator: SyncAggregator) -> str | None:
@@ -218,10 +223,22 @@ class _AsyncAccumulator(RoundAccumulator):
 
     def __init__(self, plan: RoundPlan, sync: SyncAggregator, replica: GlobalModelReplica, member: Member) -> None:
         slots = {member.slot: member.incarnation}
-        super().__init__(plan, sync.config.seed, replica, None, slots, sync.limits, sync.make_weight_fn(plan, [member]))
+        weight_fn = sync.make_weight_fn(plan, [member])
+        super().__init__(plan, sync.config.seed, replica, None, slots, sync.limits, weight_fn, rows=sync.rows)
         self.progress = np.zeros(indexer_size(self.indexer), np.float32)
         """The worker's weighted update, filled in as its buckets close."""
         self._sync = sync
+
+    def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
+        """Add what the other workers have contributed since the straggler last received these coordinates."""
+        progress = super()._progress_to_compare(state, selected)
+        for own in list(progress.values()):
+            others = self._sync.values_with_error_feedback(selected) - self._replica.vector[selected]
+            norms = block_norms(others)
+            # The difference includes the quantization error of the last reply, which held the straggler's own update.
+            noise_norms = MAX_REPLY_SHRINKAGE * np.maximum(norms, own.norms)
+            progress[-1] = Progress(others, norms, speed=1.0, noise_norms=noise_norms)
+        return progress
 
     def _aggregate(self, state: BucketSum, out: Floats) -> None:
         """Write the global model, including the straggler's new update, minus that worker's copy, into `out`."""

@@ -33,6 +33,7 @@ from loscar_core.selection.selectors import Indexer
 from loscar_core.server.aggregation.accumulator import RoundAccumulator, WeightFn
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.divergence_guard import Verdict
+from loscar_core.server.aggregation.rare_rows import RowIndex
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
@@ -89,6 +90,7 @@ class SyncAggregator(Aggregator):
             self.residual[:] = residual
         self.members = members
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
+        self.rows = RowIndex(layout)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._copies: list[list[_ArrayCopy]] = []  # The arrays of each copy in progress.
 
@@ -134,6 +136,7 @@ class SyncAggregator(Aggregator):
             self.limits,
             self.make_weight_fn(plan, active),
             None if self.open_round is None else self.open_round.residual_storage,
+            self.rows,
         )
         accumulator.reopened = reopened
         if not reopened:
@@ -346,6 +349,7 @@ class SyncAggregator(Aggregator):
         plan = accumulator.plan
         accumulator.commit(term, self.members.slots.roster)
         self._update_copies(accumulator.indexer)
+        self.weighting.on_round_committed(plan, accumulator.agreements())
         complete_slots = accumulator.fully_contributed_slots()
         self.late_members = [
             member for member in self.barrier.active_participants() if member.slot not in complete_slots

@@ -6,34 +6,26 @@ Otherwise, and if the modules are called from compiled code, the first gradient 
 only on workers that have the same initial weights too, which a fixed seed usually gives them.
 
 In a run that splits the script's work, the batches must be equal instead. `BatchHasher` summarizes one of every step.
-
-Inputs are observed through `Module._compiled_call_impl`. A global forward hook would miss keyword arguments, and
-`torch.compile` would trace it. The attribute is reset for the duration of each call, so the compiler does not see it.
 """
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import is_dataclass
 from hashlib import blake2b
 from itertools import islice
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from loscar._sync.server_group import ServerGroup
+from loscar._torch.module_calls import iter_tensors, set_observing
 from loscar._torch.optimizer_hooks import pre_step_hook
 from loscar._torch.private_api import disable_dynamo
 
 MAX_SAMPLED_VALUES = 1024
 """Number of evenly spaced values by which a tensor is represented."""
-
-MAX_INPUT_DEPTH = 4
-"""Number of nested containers in which tensors are looked for."""
 
 MAX_GRADIENT_TENSORS = 16
 MAX_HASHED_TENSORS = 8
@@ -44,15 +36,11 @@ MAX_HASHED_FLOATS = 16
 MIN_DISTINCT_GRADIENT_VALUES = 8
 """A gradient with fewer distinct values, such as that of a few scalars under an L1 loss, can be equal by chance."""
 
-_recorders: dict[int, BatchFingerprinter] = {}
-"""The fingerprinters that currently observe inputs, by the ID of their thread."""
-
 
 class BatchFingerprinter:
     """Observes the first two steps of the calling thread, and reports their fingerprint to the server."""
 
     def __init__(self) -> None:
-        self._thread_id = 0
         self._servers: ServerGroup | None = None
         self._steps_at_join = 0
         self._inputs: list[bytes] = []  # A digest of each observed call.
@@ -61,9 +49,8 @@ class BatchFingerprinter:
 
     def start(self) -> None:
         """Start observing. Call this before adding the listener of optimizer steps that joins the run."""
-        self._thread_id = threading.get_ident()
         pre_step_hook.add_listener(self._before_step)
-        self._set_observing(observing=True)
+        set_observing(self.record_call, observing=True)
 
     def on_join(self, servers: ServerGroup | None) -> None:
         """Continue with the second step, if the first was observed and this rank talks to the server."""
@@ -72,24 +59,17 @@ class BatchFingerprinter:
             return
         self._servers = servers
         self._steps_at_join = servers.stats.steps
-        self._set_observing(observing=True)
+        set_observing(self.record_call, observing=True)
 
     def close(self) -> None:
         pre_step_hook.remove_listener(self._before_step)
-        self._set_observing(observing=False)
-
-    def _set_observing(self, *, observing: bool) -> None:
-        if observing:
-            _recorders[self._thread_id] = self
-        elif _recorders.get(self._thread_id) is self:
-            del _recorders[self._thread_id]
-        _update_interception()
+        set_observing(self.record_call, observing=False)
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if self._num_first_step_inputs is None:
             self._num_first_step_inputs = len(self._inputs)
             self._gradient = _digest_gradient(optimizer)
-            self._set_observing(observing=False)
+            set_observing(self.record_call, observing=False)
         elif self._servers is not None and self._servers.stats.steps > self._steps_at_join:
             first = self._inputs[: self._num_first_step_inputs]
             second = self._inputs[self._num_first_step_inputs :]
@@ -105,10 +85,10 @@ class BatchFingerprinter:
             self._servers.primary_connection.request_heartbeat()
 
     @disable_dynamo
-    def record_call(self, inputs: object) -> None:
+    def record_call(self, _: nn.Module, inputs: object) -> None:
         """Record the data among a module's inputs. Activations are left out, because they depend on the weights."""
         with suppress(Exception):  # Tensors under `vmap` or on the meta device, for example, have no readable values.
-            tensors = [tensor for tensor in _iter_tensors(inputs) if tensor.grad_fn is None]
+            tensors = [tensor for tensor in iter_tensors(inputs) if tensor.grad_fn is None]
             if any(type(tensor).__name__ == "FakeTensor" for tensor in tensors):
                 return  # The compiler of PyTorch 2.4 calls modules like this, and fails if their values are read.
             if any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing():
@@ -132,7 +112,7 @@ class BatchHasher:
         Integers such as labels and tokens are preferred, because augmentation and hardware rarely change them.
         """
         with suppress(Exception):  # A tensor subclass may not support these operations.
-            tensors = list(islice(_iter_tensors(data), MAX_HASHED_TENSORS))
+            tensors = list(islice(iter_tensors(data), MAX_HASHED_TENSORS))
             integers = [_sample(tensor) for tensor in tensors if not tensor.is_floating_point()]
             summary = _digest(integers)
             is_constant = summary == self._previous_integers
@@ -144,46 +124,12 @@ class BatchHasher:
 
 
 def has_tensors(data: object) -> bool:
-    return next(_iter_tensors(data), None) is not None
+    return next(iter_tensors(data), None) is not None
 
 
 def count_samples(data: object) -> int:
     """Return the first dimension of the first tensor in a batch, or 0 if there is none."""
-    return next((len(tensor) for tensor in _iter_tensors(data) if tensor.dim()), 0)
-
-
-def _update_interception() -> None:
-    nn.Module._compiled_call_impl = _observe_call if _recorders else None
-
-
-def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-    """Call `module`, and record its inputs unless it is being evaluated. The calls inside it are not intercepted."""
-    call: Callable[..., Any] = module._call_impl
-    if torch.compiler.is_compiling():
-        return call(*args, **kwargs)
-    recorder = _recorders.get(threading.get_ident())
-    if recorder is not None and torch.is_grad_enabled() and not torch._C._is_tracing():
-        recorder.record_call((args, kwargs))
-    nn.Module._compiled_call_impl = None
-    try:
-        return call(*args, **kwargs)
-    finally:
-        _update_interception()
-
-
-def _iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
-    """Yield the dense tensors in nested lists, tuples, mappings and dataclasses."""
-    if isinstance(value, Tensor):
-        if value.layout is torch.strided and not value.is_nested:
-            yield value
-        return
-    if is_dataclass(value):
-        value = getattr(value, "__dict__", {})
-    if isinstance(value, Mapping):
-        value = [value[key] for key in sorted(value, key=str)]
-    if isinstance(value, list | tuple) and depth <= MAX_INPUT_DEPTH:
-        for item in value:
-            yield from _iter_tensors(item, depth + 1)
+    return next((len(tensor) for tensor in iter_tensors(data) if tensor.dim()), 0)
 
 
 def _sample(tensor: Tensor, count: int = MAX_SAMPLED_VALUES) -> Tensor:
@@ -200,7 +146,7 @@ def _digest_gradient(optimizer: Optimizer) -> bytes | None:
     """Return a digest of the optimizer's gradients, or None if they say too little about the batch."""
     gradients = [p.grad for group in optimizer.param_groups for p in group["params"]]
     with suppress(Exception):  # A tensor subclass may not support these operations.
-        samples = [_sample(gradient).float() for gradient in list(_iter_tensors(gradients))[-MAX_GRADIENT_TENSORS:]]
+        samples = [_sample(gradient).float() for gradient in list(iter_tensors(gradients))[-MAX_GRADIENT_TENSORS:]]
         values = torch.cat(samples)
         if values.isfinite().all() and len(set(values.tolist())) >= MIN_DISTINCT_GRADIENT_VALUES:
             return _digest(samples)

@@ -538,6 +538,7 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         config=engine.run.config,
         position=engine.replica.position,
         last_round=engine.last_round,
+        members=engine.replica.members,
         plan=engine.plan,
         elapsed_s=engine.progress.elapsed_s,
         global_steps=engine.progress.global_steps,

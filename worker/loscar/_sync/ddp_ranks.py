@@ -108,6 +108,7 @@ class RankBroadcast:
     def __init__(self, process_group: ProcessGroup, flat_model: FlatModel, timeout_s: float) -> None:
         self._process_group = process_group
         self._ranks = dist.get_process_group_ranks(process_group)
+        self.world_size = len(self._ranks)
         self._is_leader = dist.get_rank() == self._ranks[0]
         self._flat_model = flat_model
         self._broadcast_version: list[int] = []  # The `_model_version` that the other ranks have.

@@ -42,6 +42,7 @@ class EngineStatus(NamedTuple):
         config: Configuration of the run, or None while it is unknown.
         position: Term and round of the last update in the worker's replica.
         last_round: Latest round of the run that the worker knows of. For a straggler, it can differ from `position`.
+        members: Number of members of the last committed round.
         plan: Describes the open round, or is None if no round is open, for example while the server is unreachable.
         elapsed_s: Run time at which the latest round opened. Negative before the run starts.
         global_steps: The run's step count, as last reported by the server.
@@ -58,6 +59,7 @@ class EngineStatus(NamedTuple):
     config: RunConfig | None
     position: Position
     last_round: int
+    members: int
     plan: RoundPlan | None
     elapsed_s: float
     global_steps: int

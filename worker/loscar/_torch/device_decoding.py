@@ -15,7 +15,7 @@ from torch import Tensor
 from loscar._torch.indexing import GPU_DEVICE_TYPES, copy_to_device
 from loscar_core.compression import packed_format
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, Payload, WireDtype, payload_size
-from loscar_core.compression.packed import PackedCodec, RotatingCodec
+from loscar_core.compression.packed import PackedCodec, RotatingCodec, is_rotated
 from loscar_core.units import ceil_div
 from loscar_core.worker.encoded_vector import EncodedVector
 
@@ -48,21 +48,27 @@ def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: tor
         integers = data.view(torch.int8).view(num_groups, -1)[:, -group_size:]
         return integers.float().mul_(scales).view(-1)[:count]
 
+    host_headers = padded[: 2 * num_groups].view("<u2")
     headers = data[: 2 * num_groups].view(torch.int16).view(num_groups, 1)
-    levels = _levels_by_byte(codec, device).index_select(0, data[2 * num_groups :].int()).view(num_groups, group_size)
+    table_rows = data[2 * num_groups :].int().view(num_groups, -1)
+    if (offsets := codec.table_offsets(host_headers)).any():
+        table_rows += copy_to_device(torch.from_numpy(offsets.astype(np.int32)), device)[:, None]
+    levels = _levels_by_byte(codec, device).index_select(0, table_rows.view(-1)).view(num_groups, group_size)
     num_whole = count // group_size  # A short last group is never rotated.
-    if isinstance(codec, RotatingCodec) and (padded[: 2 * num_whole].view("<u2") >= packed_format.ROTATED).any():
-        whole = levels[:num_whole]
-        # The factors are exact even in TF32, and `out` keeps autocast from rounding the product to bfloat16.
-        rotated = torch.mm(whole, _rotation_matrix(device), out=torch.empty_like(whole))
-        torch.where(headers[:num_whole] < 0, rotated, whole, out=whole)
-    scales = (headers & (packed_format.ROTATED - 1)).view(torch.bfloat16).float()
+    if isinstance(codec, RotatingCodec):
+        if is_rotated(host_headers[:num_whole]).any():
+            whole, flags = levels[:num_whole], headers[:num_whole]
+            # The factors are exact even in TF32, and `out` keeps autocast from rounding the product to bfloat16.
+            rotated = torch.mm(whole, _rotation_matrix(device), out=torch.empty_like(whole))
+            torch.where((flags < 0) & (flags & packed_format.SPARSE == 0), rotated, whole, out=whole)
+        headers = headers & packed_format.SCALE_BITS
+    scales = headers.view(torch.bfloat16).float()
     return levels.mul_(scales).view(-1)[:count]
 
 
 @cache
 def _levels_by_byte(codec: PackedCodec, device: torch.device) -> Tensor:
-    """Return the levels of the codes in each byte, float32 of shape (256, codes per byte)."""
+    """Return `codec.levels_by_byte` in float32 on `device`."""
     return copy_to_device(torch.from_numpy(codec.levels_by_byte.astype(np.float32)), device)
 
 

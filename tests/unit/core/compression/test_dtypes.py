@@ -177,8 +177,8 @@ def test_decode_into_rejects_unsuitable_output_arrays() -> None:
         (WireDtype.INT4, struct.pack("<HB", 0x7F80, 0x88)),
         (WireDtype.INT4, struct.pack("<HB", 0x7E13, 0x88)),  # 7 times this scale overflows
         (WireDtype.INT2, struct.pack("<HB", 0xFFC0, 0x00)),
-        (WireDtype.INT2, struct.pack("<HB", 0x7C81, 0x00)),  # above the largest scale
-        (WireDtype.INT1, struct.pack("<HB", 0xFC81, 0x00)),
+        (WireDtype.INT2, struct.pack("<HB", 0x7C82, 0x00)),  # above the largest scale
+        (WireDtype.INT1, struct.pack("<HB", 0xFC82, 0x00)),
         (WireDtype.INT1, struct.pack("<HB", 0x7F80, 0x00)),
         (WireDtype.INT8, struct.pack("<f2b", math.nan, 1, 2)),
         (WireDtype.INT8, struct.pack("<f2b", math.inf, 0, 0)),

@@ -26,6 +26,8 @@ from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteEr
 PACKED = [WireDtype.INT4, WireDtype.INT2, WireDtype.INT1]
 MAX_ERROR = {WireDtype.INT4: 0.06, WireDtype.INT2: 0.13, WireDtype.INT1: 0.4}
 """Squared error over squared norm. For normal values, two bits give 0.12, and signs 0.36."""
+MAX_SPARSE_ERROR = {**MAX_ERROR, WireDtype.INT2: 0.2, WireDtype.INT1: 0.6}
+"""The same among zeros, which take one of the levels. Three levels give 0.19 for normal values, and two give 0.6."""
 SIZE = 1 << 14
 
 
@@ -60,7 +62,7 @@ def relative_error(values: Floats, dtype: WireDtype) -> float:
 @pytest.mark.parametrize("name", UPDATES)
 def test_error_is_small_for_every_distribution_and_scale(dtype: WireDtype, name: str) -> None:
     errors = [relative_error(UPDATES[name] * np.float32(scale), dtype) for scale in (1e-25, 1e-6, 1, 1e25)]
-    assert max(errors) < MAX_ERROR[dtype]
+    assert max(errors) < (MAX_ERROR if UPDATES[name].all() else MAX_SPARSE_ERROR)[dtype]
     assert max(errors) - min(errors) < 0.01
 
 
@@ -78,15 +80,14 @@ def test_int1_scale_minimizes_the_squared_error(name: str) -> None:
     assert (decoded * values).sum() / np.square(decoded).sum() == pytest.approx(1, abs=0.01)
 
 
-@pytest.mark.parametrize("dtype", PACKED)
-def test_error_feedback_takes_back_what_untouched_rows_received(dtype: WireDtype) -> None:
-    """Groups of zeros receive nothing, and zeros that share a group with a touched row return to zero."""
-    update = UPDATES["sparse rows"]
-    is_untouched = ~update.reshape(-1, 256).any(axis=1)
-    residual, received = update.copy(), np.zeros(SIZE, np.float32)
+@pytest.mark.parametrize("dtype", list(WireDtype))
+@pytest.mark.parametrize("name", ["sparse rows", "heavy tails"])
+def test_error_feedback_delivers_an_update_without_ever_changing_its_zeros(dtype: WireDtype, name: str) -> None:
+    update = UPDATES[name][:-100] * (UPDATES["normal"][100:] > 0)
+    residual, received = update.copy(), np.zeros_like(update)
     for _ in range(100):
         decode_add(encode_and_subtract(residual, dtype), dtype, received)
-        assert not received.reshape(-1, 256)[is_untouched].any()
+        assert not received[update == 0].any()
     assert np.abs(received - update).max() < 1e-3
 
 

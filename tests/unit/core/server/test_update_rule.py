@@ -60,8 +60,22 @@ def test_the_aggregate_of_many_unrelated_updates_is_no_longer_than_one_of_them(w
     assert np.linalg.norm(run_round(server, *np.eye(workers, dtype=np.float32))) == pytest.approx(1, rel=1e-3)
 
 
-def test_zero_updates_do_not_cause_rescaling() -> None:
-    np.testing.assert_allclose(aggregate(EAST, ZERO, ZERO), EAST / 3, rtol=1e-6)
+def test_update_stays_whole_if_the_other_workers_leave_its_weights_alone() -> None:
+    np.testing.assert_allclose(aggregate(EAST, ZERO, ZERO), EAST, rtol=1e-6)
+
+
+def test_update_is_not_whole_only_because_the_others_are_much_shorter() -> None:
+    np.testing.assert_allclose(aggregate(EAST, EAST / 100, EAST / 100), 0.34 * EAST, rtol=1e-6)
+
+
+def test_workers_without_steps_keep_their_share_of_the_update() -> None:
+    server = ScriptedServer(num_parameters=2).start(0, 1, 2)
+    replica = server.machine.replica
+    assert replica is not None
+    before = replica.vector.copy()
+    for peer, values in enumerate((encode(EAST, WireDtype.FLOAT32), b"", b"")):
+        server.send(peer, server.contribution(values=values))
+    np.testing.assert_allclose(replica.vector - before, EAST / 3, rtol=1e-6)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,68 @@
+"""Observes the inputs of the outermost modules, which is where every data pipeline ends.
+
+Calls are intercepted through `Module._compiled_call_impl`. A global forward hook would miss keyword arguments, and
+`torch.compile` would trace it. The attribute is reset for the duration of each call, so the compiler does not see it.
+Calls from compiled code are not observed. Setting the attribute is slow, so observers should watch only a few steps.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import is_dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+MAX_INPUT_DEPTH = 4
+"""Number of nested containers in which tensors are looked for."""
+
+CallObserver = Callable[[nn.Module, object], None]
+"""Receives a module that is about to be called with gradients enabled, and its arguments as (args, kwargs)."""
+
+_thread_ids: dict[CallObserver, int] = {}
+
+
+def set_observing(observer: CallObserver, *, observing: bool) -> None:
+    """Start or stop passing the calls of the current thread to `observer`."""
+    if observing:
+        _thread_ids[observer] = threading.get_ident()
+    elif _thread_ids.pop(observer, None) is None:
+        return
+    _update_interception()
+
+
+def _update_interception() -> None:
+    nn.Module._compiled_call_impl = _observe_call if _thread_ids else None
+
+
+def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    """Call `module`, and report its inputs unless it is being evaluated. The calls inside it are not intercepted."""
+    call: Callable[..., Any] = module._call_impl
+    if torch.compiler.is_compiling():
+        return call(*args, **kwargs)
+    if torch.is_grad_enabled() and not torch._C._is_tracing():
+        for observer, thread_id in _thread_ids.copy().items():
+            if thread_id == threading.get_ident():
+                observer(module, (args, kwargs))
+    nn.Module._compiled_call_impl = None
+    try:
+        return call(*args, **kwargs)
+    finally:
+        _update_interception()
+
+
+def iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
+    """Yield the dense tensors in nested lists, tuples, mappings and dataclasses."""
+    if isinstance(value, Tensor):
+        if value.layout is torch.strided and not value.is_nested:
+            yield value
+        return
+    if is_dataclass(value):
+        value = getattr(value, "__dict__", {})
+    if isinstance(value, Mapping):
+        value = [value[key] for key in sorted(value, key=str)]
+    if isinstance(value, list | tuple) and depth <= MAX_INPUT_DEPTH:
+        for item in value:
+            yield from iter_tensors(item, depth + 1)
