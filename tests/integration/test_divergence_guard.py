@@ -129,11 +129,11 @@ def test_a_calibration_that_every_worker_would_repeat_is_rejected(processes: Pro
     """
 
     def calibrate(loop: Loop, step: int) -> None:
-        if step == 30:
+        if step == 300:
             loop.model.weight.detach().mul_(10)
 
-    with pytest.raises(ModelChangedError, match=r"multiplied weight by 1?\d.* at step 31") as raised:
-        run_pair(processes, 40, calibrate)
+    with pytest.raises(ModelChangedError, match=r"multiplied weight by 1?\d.* at step 301") as raised:
+        run_pair(processes, 310, calibrate)
     assert "start the run from its weights" in raised.value.hint
 
 
