@@ -158,7 +158,7 @@ class RunConfig:
         if self.steps is not None:
             object.__setattr__(self, "split_work", True)
         if self.split_work and self.max_steps is not None:
-            raise ConfigError("--max-steps counts each worker's own steps, so it cannot end a run that splits work")
+            raise ConfigError("--max-steps cannot end a run that splits work, which ends with its script")
         if self.local_steps == 0 and self.overlap_steps == 0:
             raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
         if len(self.method) > MAX_METHOD_LENGTH:

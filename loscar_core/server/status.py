@@ -187,7 +187,9 @@ class RunStatus:
     eta_s: float | None = status_field(
         None, "Estimated seconds until the run finishes; null if there is no estimate.", "time left"
     )
-    elapsed_s: float = status_field(-1.0, "Run time in seconds since round 1 opened; -1 before the start.", "run time")
+    elapsed_s: float = status_field(
+        -1.0, "Seconds with at least one worker since round 1 opened; -1 before.", "run time"
+    )
     round: int = status_field(0, "Number of committed rounds.", "round")
     term: int = status_field(0, "Term of the server, which starts at 1 and increases with each recovery.", "term")
     epochs: float = status_field(

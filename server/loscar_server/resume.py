@@ -74,10 +74,11 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
         saved = restarted
     elif saved.finish_reason:
         log.warning(
-            "the run finished at round %d after %.0f s (%s), so this server only serves its model. To continue "
-            "it, raise %s; to start a new run from it, use --init-from",
+            "the run finished at round %d after %.0f s and %d steps (%s), so this server only serves its model. "
+            "To continue it, raise %s; to start a new run from it, use --init-from",
             saved.replica.position.round,
             saved.elapsed_s,
+            saved.replica.steps,
             saved.finish_reason,
             "--steps" if saved.config.split_work else "--rounds, --duration or --max-steps",
         )

@@ -69,10 +69,16 @@ class InterruptedRun(Simulation):
         self.at(start_s, cut)
         self.at(end_s, lambda: self._network.connect(self._workers[index]))
 
-    def pause(self, index: int, start_s: float, end_s: float) -> None:
-        """Let a worker take part in the rounds without taking steps."""
-        self.at(start_s, partial(self._idle.add, index))
-        self.at(end_s, partial(self._idle.remove, index))
+    def end_script(self, index: int, time_s: float) -> None:
+        """Let a worker stop training and wait for the end of the run."""
+
+        def end() -> None:
+            self._idle.add(index)
+            session = self._workers[index].session
+            session.stats.draining = True
+            session.start_drain(leave_when_drained=False)
+
+        self.at(time_s, end)
 
     def preempt(self, index: int, start_s: float, end_s: float) -> None:
         """Kill a worker, and start a new one without its state."""
@@ -83,6 +89,9 @@ class InterruptedRun(Simulation):
 
         self.at(start_s, kill)
         self.at(end_s, lambda: self._replace_worker(self._workers[index]))
+
+    def stop(self, time_s: float) -> None:
+        self.at(time_s, lambda: self._network.apply_effects(self._server.request_stop("enough", time_s)))
 
     def save(self, time_s: float) -> None:
         def save() -> None:

@@ -33,10 +33,10 @@ def test_training_during_an_outage_is_kept_if_the_other_worker_is_far_slower() -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("config", [{}, {"density": 0.1}], ids=str)
-def test_training_during_an_outage_is_kept_if_the_other_worker_took_no_steps(config: dict[str, Any]) -> None:
+def test_training_during_an_outage_is_kept_if_the_other_worker_has_finished(config: dict[str, Any]) -> None:
     run = make_run(0.1, 0.1, **config)
     run.disconnect(0, 4, 26)
-    run.pause(1, 4, 25)
+    run.end_script(1, 4)
     assert run.loss() <= 1.1 * loss_alone()
     assert not run.logged("dropping")
 
@@ -50,7 +50,7 @@ def test_training_during_an_outage_is_kept_after_the_server_has_forgotten_the_wo
 
 @pytest.mark.slow
 def test_training_during_an_outage_is_kept_by_a_new_server() -> None:
-    run = make_run(0.1, 1.0, 1.0)
+    run = make_run(0.1, 0.5, 1.0)
     run.disconnect(0, 4, 28)
     run.restart_server(6)
     assert run.loss() <= 1.1 * loss_alone()
@@ -80,3 +80,12 @@ def test_plain_mean_reports_no_dropped_steps() -> None:
     run = make_run(0.2, 0.2, aggregation=Aggregation.MEAN)
     run.disconnect(0, 4, 26)
     assert not run.run().lost_progress
+
+
+@pytest.mark.slow
+def test_final_round_waits_for_a_worker_that_is_catching_up_after_the_recovery_timeout() -> None:
+    run = InterruptedRun(task(), (0.4, 4.0), RunConfig(duration_s=120.0), "rtt=3s,rate=20mbit;rtt=300ms,rate=20mbit")
+    run.disconnect(0, 10, 110)
+    run.stop(112)
+    assert run.loss() <= 1.15 * loss_alone()
+    assert not run.server.ending.lost_progress

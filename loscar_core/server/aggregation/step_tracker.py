@@ -198,7 +198,7 @@ class WorkerStepTracker:
         record = self.records.get(name)
         if record is None:
             return None
-        return max(record.steps_in_window(self._window), record.late_steps if self._clock < record.late_until else 0.0)
+        return max(record.steps_in_window(self._window), record.late_steps if self.is_late(name) else 0.0)
 
     def step_size(self, name: str) -> float:
         """Return the work in one of the worker's steps. If it is unknown, assume the smallest that is known."""
@@ -209,10 +209,14 @@ class WorkerStepTracker:
         steps = self.recent_steps(name)
         return None if steps is None else steps * self.step_size(name)
 
+    def is_late(self, name: str) -> bool:
+        """Return whether the worker's updates contain the training of an absence."""
+        record = self.records.get(name)
+        return record is not None and self._clock < record.late_until
+
     def stale_update_discount(self, name: str) -> float:
         """Return the factor in (0, 1] by which the worker's update is reduced because it is late."""
-        record = self.records.get(name)
-        return record.late_scale if record is not None and self._clock < record.late_until else 1.0
+        return self.records[name].late_scale if self.is_late(name) else 1.0
 
     def is_idle(self, name: str) -> bool:
         """Return whether the worker took no step during the whole recent period over which speeds are compared."""

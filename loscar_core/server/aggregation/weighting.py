@@ -137,6 +137,8 @@ class ContributionWeighting:
         """Return the outer step for a bucket. Final rounds have none, because no training could correct its errors."""
         if self._matrices is None or bucket.is_buffer or not plan.kind.is_regular:
             return None
+        if any(map(self.work.is_late, contributors)):  # It may hold most of the run's training, so it would overshoot.
+            return None
         selected = plan.indexer(self._seed, self._num_parameters)
         assert isinstance(selected, slice)
         matrices = self._matrices.within(selected.start + bucket.start, selected.start + bucket.stop)

@@ -173,6 +173,9 @@ class Training(PhaseHandler):
             elif self._lost_progress.missed_final_round(member):
                 self._report_lost_progress({member.name: "it returned after the end"})
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
+        if member.hello.position.term > 0 and member.straggler_aggregator is None:
+            # However long the worker was away, it has progress for which the final round must wait.
+            self.aggregator.disconnected.add(member.worker_id, member.name, member.hello.position.round, self.now)
         self.aggregator.on_member_joined(member)
         if member.stats.is_download_stalled and member.straggler_aggregator is None:
             self._freeze_model_for(member)
