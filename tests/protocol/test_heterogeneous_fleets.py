@@ -91,8 +91,9 @@ def test_batch_norm_statistics_reach_the_global_model_when_every_step_ends_with_
 
 
 def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:
+    """The ratio is between 0.98 and 1.03 depending on the seed, and above 1.2 with the plain mean."""
     run = FaultyFleet(task(), [1, 0.1], link=f"{LINK};{SLOW_LINK}")
-    assert run.loss() <= 1.01 * loss_alone()
+    assert run.loss() <= 1.03 * loss_alone()
     assert run.logged("worker w1 is a straggler")
 
 
