@@ -46,6 +46,9 @@ multiplied by the position.
 FROZEN_INTEGER_TOLERANCE = 2e-2
 """Accepted relative difference for frozen integer tensors. Different hardware quantizes a few weights differently."""
 
+_ROTARY_TABLE = re.compile(r"inv_freq|(^|\.)freqs|(^|[._])(rope|rotary)")
+"""Names of non-persistent buffers that determine what the weights mean. Others may be samples or statistics."""
+
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
@@ -197,19 +200,24 @@ def require_same_layout(ours: Layout, theirs: Layout) -> None:
 
 
 def require_same_metadata(ours: Layout, theirs: Layout) -> None:
-    """Raise MetadataMismatchError, if a setting or a non-persistent buffer that both layouts have differs."""
+    """Raise MetadataMismatchError, if a setting or a table of rotary embeddings that both layouts have differs."""
     expected = dict(ours.metadata)
     for key, value in theirs.metadata:
         if expected.get(key, value) != value:
             raise MetadataMismatchError(f"wrong model: {key} is {value} in this worker, but {expected[key]} in the run")
+    for name, difference in differing_buffers(ours, theirs).items():
+        if _ROTARY_TABLE.search(name):
+            raise MetadataMismatchError(f"wrong model: {difference}")
+
+
+def differing_buffers(ours: Layout, theirs: Layout) -> dict[str, str]:
+    """Return a description, by name, of each non-persistent buffer that both layouts have with different values."""
     run_specs = {(spec.name, spec.shape): spec for spec in ours.non_persistent}
-    for spec in theirs.non_persistent:
-        run_spec = run_specs.get((spec.name, spec.shape))
-        if run_spec is not None and not fingerprints_match(run_spec, spec):
-            raise MetadataMismatchError(
-                f"wrong model: the non-persistent buffer {_describe_difference(run_spec, spec)}; "
-                f"its key is {metadata_key(spec)}"
-            )
+    return {
+        spec.name: f"the non-persistent buffer {_describe_difference(run_spec, spec)}; its key is {metadata_key(spec)}"
+        for spec in theirs.non_persistent
+        if (run_spec := run_specs.get((spec.name, spec.shape))) and not fingerprints_match(run_spec, spec)
+    }
 
 
 def metadata_key(buffer: TensorSpec) -> str:

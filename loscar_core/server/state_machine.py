@@ -43,7 +43,7 @@ from loscar_core.protocol.messages import (
     StopRun,
     WorkerMessage,
 )
-from loscar_core.protocol.model_layout import require_same_layout, require_same_metadata
+from loscar_core.protocol.model_layout import differing_buffers, require_same_layout, require_same_metadata
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.batch_comparison import warn_about_batches
@@ -381,9 +381,26 @@ class ServerStateMachine(ServerState):
         if starts_recovery:
             self._recover()
         self.send_welcome(member)
+        self._warn_about_buffers(member)
         if not starts_recovery:
             self.handler.on_member_joined(member, full_hello)
         self._advance()
+
+    def _warn_about_buffers(self, member: Member) -> None:
+        """Warn if the non-persistent buffers of a worker that has just joined differ from those of the others."""
+        if member.stats.num_cuts or self.config.shard.index > 0:  # The warning would be a repetition.
+            return
+        for layout in filter(None, (self.layout, *(other.hello.layout for other in self.members.workers()))):
+            if layout is not member.hello.layout and (found := differing_buffers(layout, member.hello.layout)):
+                first, *others = found.values()
+                more = f" ({len(others)} more buffers differ)" if others else ""
+                text = (
+                    f"worker {member.name}: {first}{more}. Each worker keeps its own values. If the model's output "
+                    "depends on such buffers, name them in `extra_buffers` of loscar.join or loscar.attach"
+                )
+                self.warn(text)
+                self.send(member, LogMessage(text))
+                return
 
     def _check_run(self, hello: Hello) -> None:
         """Reject a worker whose protocol version, run, shard or model does not match this server's."""

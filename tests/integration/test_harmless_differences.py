@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
+from processes import Processes, wait_until
 from torch import Tensor, nn
 
 import loscar
@@ -47,6 +47,20 @@ def test_non_persistent_buffers_are_compared_only_where_two_workers_have_them(pr
             loscar.join(address, other, name="other")
         loscar.join(address, other, name="excluded", metadata={"inv_freq": None}).close()
     assert torch.equal(other.get_buffer("inv_freq"), frequencies(5e5))
+
+
+def test_other_non_persistent_buffers_may_differ_and_change_with_a_warning(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    address = processes.server("--min-workers", "1").address
+    first, second = (with_buffers(fixed_z=torch.randn(8), mean=torch.zeros(4), mask=torch.ones(4)) for _ in range(2))
+    with closing(loscar.join(address, first, name="a")), closing(loscar.join(address, second, name="b")) as session:
+        wait_until(lambda: "buffer fixed_z" in caplog.text, "the worker reports the difference")
+        second.get_buffer("mean").add_(1)
+        session.step()
+    differs, changed = (message for message in caplog.messages if "`extra_buffers`" in message)
+    assert "buffer fixed_z float32[8] has other values" in differs
+    assert "buffer mean has changed" in changed
 
 
 def test_kernel_switches_and_paths_may_differ_but_the_architecture_may_not(

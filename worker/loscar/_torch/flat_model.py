@@ -154,7 +154,7 @@ class FlatModel:
         self.change_detector = ModelChangeDetector(module, dict(named))
         synced = {spec.name for spec in self.layout.buffers}
         unsynced = [ref for ref in self._frozen if ref.spec.name not in synced]
-        self.frozen_check = FrozenTensorCheck(unsynced, self.layout.frozen)
+        self.frozen_check = FrozenTensorCheck(unsynced + non_persistent, self.layout.frozen, self.layout.non_persistent)
 
     @property
     def storages(self) -> tuple[Tensor, ...]:

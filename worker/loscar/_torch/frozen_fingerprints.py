@@ -41,18 +41,23 @@ MAX_CHECK_TIME_FRACTION = 0.005
 
 
 class FrozenTensorCheck:
-    """Warns once if training changes a frozen tensor that is not averaged, as ReLoRA does when it merges an adapter.
+    """Warns if training changes a tensor that is not averaged, as ReLoRA does when it merges an adapter.
 
+    There is at most one warning for frozen tensors and one for non-persistent buffers.
     Only the values at the time of a step count, so a script may merge an adapter to evaluate or export its model.
 
     Args:
-        frozen: The frozen tensors that the run does not synchronize.
+        frozen: The frozen tensors and non-persistent buffers that the run does not synchronize.
         expected: Specs with their fingerprints at the time of joining.
+        non_persistent: The same for the non-persistent buffers.
     """
 
-    def __init__(self, frozen: Sequence[TensorRef], expected: Sequence[TensorSpec]) -> None:
+    def __init__(
+        self, frozen: Sequence[TensorRef], expected: Sequence[TensorSpec], non_persistent: Sequence[TensorSpec]
+    ) -> None:
         self._frozen = frozen
-        self._expected = {spec.name: spec for spec in expected}
+        self._expected = {spec.name: spec for spec in (*expected, *non_persistent)}
+        self._non_persistent = {spec.name for spec in non_persistent}
         tensors = (getattr(ref.owner, ref.key) for ref in frozen)
         self._versioned = [weakref.ref(tensor) for tensor in tensors if not tensor.is_inference()]
         self._version = self._current_version()
@@ -65,7 +70,7 @@ class FrozenTensorCheck:
 
     def on_step(self, *, is_last: bool) -> None:
         """Start a comparison if one is due, and evaluate a completed one. This never waits for a GPU."""
-        if not self._frozen:
+        if not self._frozen or not self._expected:
             return
         # Version counters reveal most writes at once, but not those through `data`. Writes that leave the values
         # unchanged may occur in every step, so ever fewer of them cause a comparison.
@@ -90,15 +95,24 @@ class FrozenTensorCheck:
         pending, self._pending = self._pending, []
         for spec, copy in pending:
             actual = replace(spec, fingerprint=tuple(copy.values().tolist()))
-            if not fingerprints_match(self._expected[spec.name], actual):
+            if spec.name not in self._expected or fingerprints_match(self._expected[spec.name], actual):
+                continue
+            if spec.name in self._non_persistent:
+                log.warning(
+                    "the non-persistent buffer %s has changed during training, and each worker keeps its own values. "
+                    "To average such buffers, name them in `extra_buffers` of loscar.join or loscar.attach",
+                    spec.name,
+                )
+                reported = self._non_persistent
+            else:
                 log.warning(
                     "the frozen tensor %s has changed during training, but is too large to be averaged by default. "
                     "The workers will end with different models, and the run's model will lack the change. Name such "
                     "tensors in `extra_buffers` of loscar.join or loscar.attach, or leave them unchanged",
                     spec.name,
                 )
-                self._frozen = ()
-                return
+                reported = self._expected.keys() - self._non_persistent
+            self._expected = {name: other for name, other in self._expected.items() if name not in reported}
 
 
 def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:
