@@ -8,12 +8,15 @@ import signal
 import sys
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
 from paths import HARNESS
 from processes import Process, Processes, descendants, kill_tree, status_of, wait_until
 from safetensors.numpy import load_file
 
+from loscar import _shared_paths
 from loscar_proto.system import claims
 from loscar_proto.system.atomic_files import open_atomic
 
@@ -124,3 +127,45 @@ def test_trainers_with_one_directory_save_and_resume_separately(
     assert (output / checkpoint).exists()
     assert (output / "_worker-2" / checkpoint).exists()
     assert run_two("resume", "resumed") == saved
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # Lightning gives advice about loaders and existing directories.
+def test_resumed_second_lightning_worker_continues_its_own_checkpoint_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Lightning 2.6 restores the paths of the last and best files from the loaded checkpoint, and writes `last-v1.ckpt`
+    if `last.ckpt` exists but is not the restored path (callbacks/model_checkpoint.py)."""
+    lightning = pytest.importorskip("lightning.pytorch")
+
+    class Module(lightning.LightningModule):  # type: ignore[name-defined,misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.ones(()))
+
+        def on_train_start(self) -> None:
+            _shared_paths.separate_lightning_checkpoints(self.trainer, None)
+
+        def training_step(self, *_: Any) -> torch.Tensor:
+            self.log("score", float(self.global_step))  # The first checkpoint remains the best.
+            return self.weight.square()
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    def fit(epochs: int, resume_from: Path | None = None) -> Any:
+        saver = lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", monitor="score", save_last=True, save_top_k=3)
+        trainer = lightning.Trainer(accelerator="cpu", max_epochs=epochs, logger=False, callbacks=[saver])
+        trainer.fit(
+            Module(), torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(1))), ckpt_path=resume_from
+        )
+        return saver
+
+    fit(1)
+    monkeypatch.setattr(_shared_paths, "try_claim", lambda directory, _: directory != tmp_path)
+    own = tmp_path / "_worker-2"
+    for epochs in (2, 3):  # At first, the second worker has no checkpoint of its own.
+        saver = fit(epochs, tmp_path / "last.ckpt")
+        assert torch.load(own / "last.ckpt")["global_step"] == epochs
+        assert Path(saver.best_model_path) == own / "epoch=1.ckpt"
+        assert {Path(path).parent for path in saver.best_k_models} == {own}

@@ -7,6 +7,7 @@ same paths again, and so find their saved states.
 from __future__ import annotations
 
 import logging
+import pickle
 from collections.abc import Callable
 from itertools import chain, count
 from pathlib import Path
@@ -85,7 +86,7 @@ def separate_lightning_checkpoints(trainer: Any, name: str | None) -> dict[Path,
     local = [
         (Path(callback.dirpath).resolve(), callback)
         for callback in trainer.checkpoint_callbacks
-        if getattr(callback, "dirpath", None) and "://" not in str(callback.dirpath)
+        if hasattr(callback, "save_last") and callback.dirpath and "://" not in str(callback.dirpath)
     ]
     # Scripts whose workers have file names of their own keep their directory.
     patterns = {shared: "" if callback.save_last else callback.filename or "" for shared, callback in local}
@@ -93,4 +94,24 @@ def separate_lightning_checkpoints(trainer: Any, name: str | None) -> dict[Path,
     for shared, callback in local:
         if shared in replacements:
             callback.dirpath = str(replacements[shared])
+            if trainer.ckpt_path is not None:
+                _restore_own_files(trainer, callback)
     return replacements
+
+
+def _restore_own_files(trainer: Any, callback: Any) -> None:
+    """Replace a resumed `ModelCheckpoint`'s record of its last and best files, which is another worker's."""
+    own = Path(callback.dirpath)
+    last = own / (callback.CHECKPOINT_NAME_LAST + callback.FILE_EXTENSION)
+    callback.best_k_models, callback.best_model_score = {}, None
+    callback.best_model_path = callback.kth_best_model_path = ""
+    file = next(filter(Path.exists, (own / Path(trainer.ckpt_path).name, last)), None)
+    if file is not None:
+        try:
+            states = trainer.strategy.checkpoint_io.load_checkpoint(file).get("callbacks", {})
+        except pickle.UnpicklingError:  # The file needs `weights_only=False`, which would let it run code.
+            log.warning("cannot read %s safely, so this worker forgets its earlier best checkpoints", file)
+        else:
+            if callback.state_key in states:
+                callback.load_state_dict(states[callback.state_key])
+    callback.last_model_path = str(last) if last.exists() else ""
