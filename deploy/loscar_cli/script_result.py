@@ -51,5 +51,5 @@ def log_final_model(record: FinalModelRecord | None, *, succeeded: bool) -> None
         "%s final model is in %s%s",
         "the run's" if record.is_global else "this worker's",
         record.path,
-        "" if record.is_complete else " (without frozen tensors: load it with strict=False)",
+        "" if record.is_complete else " (without frozen tensors or extra state: load it with strict=False)",
     )

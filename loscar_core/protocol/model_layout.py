@@ -129,6 +129,7 @@ class Layout:
             that both layouts have are compared, since libraries and their versions differ in what they expose.
         non_persistent: Buffers that are not in the model's `state_dict`, such as rotary frequencies, masks and caches.
             For the same reason, only those with the same name and shape in both layouts are compared.
+        has_unsaved_state: Whether model files lack entries of the model's `state_dict`, such as large frozen weights.
     """
 
     parameters: tuple[TensorSpec, ...]
@@ -136,6 +137,7 @@ class Layout:
     frozen: tuple[TensorSpec, ...] = ()
     metadata: tuple[tuple[str, str], ...] = ()
     non_persistent: tuple[TensorSpec, ...] = ()
+    has_unsaved_state: bool = False
 
     def __post_init__(self) -> None:
         if self.num_parameters < 1:
@@ -157,11 +159,6 @@ class Layout:
     def buffer_size(self) -> int:
         """Number of values in the buffer vector."""
         return sum(tensor.size for tensor in self.buffers)
-
-    @property
-    def has_unsent_tensors(self) -> bool:
-        """Whether some frozen tensors are too large to send, so that model files lack them."""
-        return not {spec.name for spec in self.frozen} <= {spec.name for spec in self.buffers}
 
     @cached_property
     def structure_hash(self) -> bytes:

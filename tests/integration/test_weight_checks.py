@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from copy import deepcopy
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 
 import loscar
+from loscar._torch.final_weights_check import EDIT_CHECK_INTERVAL
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
 from loscar_core.errors import ConfigError
@@ -77,11 +79,13 @@ class DualAveraging(Optimizer):
             p.copy_(-0.01 * self.state[p].setdefault("sum", torch.zeros_like(p)).add_(p.grad))
 
 
-def train_toward_other_values(make: MakeOptimizer) -> Tensor:
+def train_toward_other_values(make: MakeOptimizer, *, has_untrained_parameter: bool = False) -> Tensor:
     """Train toward 1 while merges pull toward -1 after every step, and return the result."""
     torch.manual_seed(0)
     model = nn.Linear(8, 8, bias=False)
-    flat, optimizer = FlatModel(model), make(model.parameters())
+    if has_untrained_parameter:
+        model.untrained = nn.Parameter(torch.zeros(100))  # The largest parameter is examined first.
+    flat, optimizer = FlatModel(model), make([model.weight])
     check = MergeCheck(flat)
     check.register_hooks()
     try:
@@ -98,6 +102,11 @@ def train_toward_other_values(make: MakeOptimizer) -> Tensor:
 def test_optimizer_that_overwrites_merges_is_rejected(make: MakeOptimizer) -> None:
     with pytest.raises(ConfigError, match=r"overwrites weight at each step"):
         train_toward_other_values(make)
+
+
+def test_parameter_that_is_in_no_optimizer_does_not_stall_the_check() -> None:
+    with pytest.raises(ConfigError, match=r"overwrites weight at each step"):
+        train_toward_other_values(HiddenCopy, has_untrained_parameter=True)
 
 
 @pytest.mark.parametrize("rate", [0.01, 0.5, 1.0])
@@ -172,10 +181,8 @@ def test_frozen_tensor_that_changes_late_in_training_is_named(
     with loscar.join(server.address, model, optimizer=optimizer) as session:
         while not session.finished and (ending == "server" or session.steps < 40):
             take_step(optimizer, model.loss())
-            if session.steps == 39 and ending == "server":
+            if session.steps == 39:
                 model.merge()
-            elif session.steps == 39:
-                model.base += 1
     assert [message.split(",")[0] for message in warnings_in(caplog)] == [
         "the frozen tensor base has changed during training"
     ]
@@ -194,10 +201,22 @@ def test_merging_an_adapter_to_evaluate_or_export_it_causes_no_warning(
             average.up.data.lerp_(model.up.data, 0.1)
             model.merge()
             model.merge(-1.0)
+        has_finished_in_loop = session.finished
+        session.finish()
         model.merge()
-        if session.finished:
+        if has_finished_in_loop:
             model.load_state_dict(average.state_dict())
             model.half()
+    assert warnings_in(caplog) == []
+
+
+def test_adapter_that_a_script_has_merged_before_its_exit_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """`loscar worker` reclaims the parameters of a script that exits before the run's end, and then finishes."""
+    model = Adapted()
+    flat = FlatModel(model)
+    model.merge()
+    flat.reclaim_parameters()
+    flat.frozen_check.on_step(is_last=True)
     assert warnings_in(caplog) == []
 
 
@@ -235,7 +254,7 @@ def test_edits_of_the_final_model_cause_a_warning_only_if_the_workers_disagree(
         optimizer = SGD(model.parameters(), 0.1)
         with loscar.join(server.address, model, name=f"w{worker}", optimizer=optimizer) as session:
             while not session.finished:
-                take_step(optimizer, (model.weight - 1).square().sum())
+                take_step(optimizer, (model(torch.eye(8)) - 1).square().sum())
                 edit(model.weight, worker)
         return model.weight
 
@@ -244,6 +263,39 @@ def test_edits_of_the_final_model_cause_a_warning_only_if_the_workers_disagree(
     reports = {message.split(",")[0] for message in warnings_in(caplog)}
     assert torch.allclose(first, second, rtol=0.01) == (edit is not mask_own_row)
     assert reports == ({"the workers end with different values of weight"} if edit is mask_own_row else set())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bounds", [(-0.1, 0.1), (0.0, 9.0)])
+def test_workers_with_a_shared_constraint_may_load_their_own_weights_at_the_end(
+    bounds: tuple[float, float], processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = processes.server("--min-workers", "2", "--max-steps", "100", "--linger", "0s")
+    initial = nn.Linear(8, 4, bias=False)
+
+    def work(worker: int) -> None:
+        model = deepcopy(initial)
+        optimizer = SGD(model.parameters(), 0.1)
+        best = torch.randn(4, 8, generator=torch.Generator().manual_seed(worker)).mul(0.1).clamp(*bounds)
+        with closing(loscar.join(server.address, model, name=f"w{worker}", optimizer=optimizer)) as session:
+            while not session.finished:
+                take_step(optimizer, (model(torch.eye(8)).T - torch.linspace(-1, 1, 8)).square().sum())
+                model.weight.data.clamp_(*bounds)
+            model.load_state_dict({"weight": best})
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(work, range(2)))
+    assert warnings_in(caplog) == []
+
+
+@pytest.mark.slow
+def test_steps_after_closing_a_finished_session_are_ignored(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1")
+    with loscar.join(server.address, nn.Linear(8, 4)) as session:
+        session.step()
+    for _ in range(EDIT_CHECK_INTERVAL):
+        session.step()
+    assert session.steps == 1
 
 
 @pytest.mark.slow

@@ -383,7 +383,8 @@ class Session:
             self._restore_final_model(keep_parameters=False)
         else:
             self._call("step" if self._ranks is None else self._ranks.describe_step(), self._record_step)
-        self._final_weights_check.on_step_counted()
+        if not self.closed:
+            self._final_weights_check.on_step_counted()
 
     def _record_step(self) -> None:
         if self.closed:
@@ -869,6 +870,7 @@ class Session:
         if not self._is_open:
             raise SessionFailedError("finish() after the session was closed, or in a forked process")
         servers = self._servers
+        self._flat_model.frozen_check.on_step(is_last=True)
         self._deadline_s = math.inf if timeout_s is None else time.perf_counter() + timeout_s
         servers.start_drain(leave_when_drained=False)
         config = servers.primary.communicator.status.config

@@ -66,8 +66,8 @@ async def fetch(
         print_json({**result, "term": first.position.term, "round": first.position.round})
     else:
         print(f"{output}: {size:,} bytes of run {status.run_name} at {first.position}, which is {status.phase}")
-        if config_from is None and layout.has_unsent_tensors:
-            print("the file lacks large frozen tensors: load it with strict=False into a model that has them")
+        if config_from is None and layout.has_unsaved_state:
+            print("the file lacks frozen tensors or extra state: load it with strict=False into a model that has them")
     return 0
 
 

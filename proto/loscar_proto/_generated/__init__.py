@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "86023cfdd0f028d0793d2f32a25b4c8692a0259614659ced5b91496641a03c7c"
+SHA256 = "a35485827ad5c32e78a9a89a7252d3722bedb3fc66ebb83fad90d9a18acfec5a"

@@ -114,18 +114,20 @@ class TensorSpec(_message.Message):
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., dtype: _Optional[str] = ..., non_persistent: bool = ..., fingerprint: _Optional[_Iterable[float]] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Layout(_message.Message):
-    __slots__ = ("parameters", "buffers", "frozen", "metadata", "non_persistent")
+    __slots__ = ("parameters", "buffers", "frozen", "metadata", "non_persistent", "has_unsaved_state")
     PARAMETERS_FIELD_NUMBER: _ClassVar[int]
     BUFFERS_FIELD_NUMBER: _ClassVar[int]
     FROZEN_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     NON_PERSISTENT_FIELD_NUMBER: _ClassVar[int]
+    HAS_UNSAVED_STATE_FIELD_NUMBER: _ClassVar[int]
     parameters: _containers.RepeatedCompositeFieldContainer[TensorSpec]
     buffers: _containers.RepeatedCompositeFieldContainer[TensorSpec]
     frozen: _containers.RepeatedCompositeFieldContainer[TensorSpec]
     metadata: _containers.RepeatedCompositeFieldContainer[MetadataEntry]
     non_persistent: _containers.RepeatedCompositeFieldContainer[TensorSpec]
-    def __init__(self, parameters: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., buffers: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., frozen: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., metadata: _Optional[_Iterable[_Union[MetadataEntry, _Mapping]]] = ..., non_persistent: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ...) -> None: ...
+    has_unsaved_state: bool
+    def __init__(self, parameters: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., buffers: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., frozen: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., metadata: _Optional[_Iterable[_Union[MetadataEntry, _Mapping]]] = ..., non_persistent: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_unsaved_state: bool = ...) -> None: ...
 
 class MetadataEntry(_message.Message):
     __slots__ = ("key", "value")

@@ -81,6 +81,7 @@ def layout_to_pb(layout: Layout) -> pb.Layout:
         frozen=convert_specs(layout.frozen),
         metadata=[pb.MetadataEntry(key=key, value=value) for key, value in layout.metadata],
         non_persistent=convert_specs(layout.non_persistent),
+        has_unsaved_state=layout.has_unsaved_state,
     )
 
 
@@ -94,7 +95,7 @@ def layout_from_pb(message: pb.Layout) -> Layout:
     check_at_most(len(message.metadata), "number of metadata entries", MAX_METADATA_ENTRIES)
     metadata = tuple((sanitize_text(entry.key), sanitize_text(entry.value)) for entry in message.metadata)
     parameters, buffers, frozen, non_persistent = map(convert_specs, groups)
-    return Layout(parameters, buffers, frozen, metadata, non_persistent)
+    return Layout(parameters, buffers, frozen, metadata, non_persistent, message.has_unsaved_state)
 
 
 def _tensor_spec_from_pb(spec: pb.TensorSpec) -> TensorSpec:

@@ -15,6 +15,7 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError
+from loscar_proto.convert.fields import layout_from_pb, layout_to_pb
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 
 
@@ -78,9 +79,27 @@ def test_model_file_loads_strictly(make: Callable[[], nn.Module], is_wrapped: bo
     save_model(tmp_path / "model", flat.layout, flat.read_parameters(), flat.read_buffers())
     tensors = load_file(tmp_path / "model")
     assert model_file_bytes(flat.layout) == sum(tensor.nbytes for tensor in tensors.values())
-    assert not flat.layout.has_unsent_tensors
+    assert not flat.layout.has_unsaved_state
     target.load_state_dict(tensors)
     torch.testing.assert_close(target.state_dict(), source.state_dict(), rtol=0, atol=0)
+
+
+class HasExtraState(nn.Linear):
+    def get_extra_state(self) -> int:
+        return 1
+
+
+@pytest.mark.parametrize(
+    ("model", "sync_frozen"),
+    [
+        pytest.param(with_frozen_tensors(), False, id="not synchronized"),
+        pytest.param(nn.Sequential(nn.Linear(2, 2), nn.Linear(8, 8).requires_grad_(False)), True, id="too large"),
+        pytest.param(HasExtraState(2, 2), True, id="extra state"),
+    ],
+)
+def test_layout_tells_the_server_that_model_files_are_incomplete(model: nn.Module, sync_frozen: bool) -> None:
+    layout = FlatModel(model, sync_frozen=sync_frozen).layout
+    assert layout_from_pb(layout_to_pb(layout)).has_unsaved_state
 
 
 def test_trained_parameter_is_saved_although_state_dict_omits_it_at_first() -> None:

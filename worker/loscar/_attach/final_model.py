@@ -53,7 +53,7 @@ class FinalModelWriter:
             path=str(self._path or ""),
             error=error,
             is_global=final is not None,
-            is_complete=not self._servers.flat_model.layout.has_unsent_tensors,
+            is_complete=not self._servers.flat_model.layout.has_unsaved_state,
         )
         record.write(self._report_dir)
 

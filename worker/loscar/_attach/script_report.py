@@ -20,7 +20,7 @@ class FinalModelRecord:
         path: The file that holds the model, or an empty string if no file could be written.
         error: Why the intended file could not be written, or an empty string.
         is_global: Whether this is the global model. With `--final-round none`, it is the worker's local model.
-        is_complete: Whether the file has the entire `state_dict`. Large frozen tensors are left out.
+        is_complete: Whether the file has the entire `state_dict`. Large frozen tensors and extra state are left out.
     """
 
     path: str

@@ -4,7 +4,8 @@ A loop that edits its weights after each step also edits the final model. That i
 workers share. With a mask that each worker derives from its own gradients, as in AdaLoRA, the workers erase each
 other's training and end with different models. Only a comparison between the workers can tell the two apart.
 
-Parameters that the loop did not edit are not compared, because a script may load other weights after its training.
+A script may load other weights after its training. A parameter is therefore compared only if the loop has edited it,
+and it equals the final model apart from its zeros.
 """
 
 from __future__ import annotations
@@ -71,11 +72,11 @@ class FinalWeightsCheck:
             self._after_step = None
 
     def warn_if_workers_differ(self, final: Floats, average: Callable[[Floats], Floats]) -> None:
-        """Warn once if the loop has edited the final model in another way than the loops of the other workers.
+        """Warn once if the loop has masked the final model in another way than the loops of the other workers.
 
         Args:
             final: The parameters of the final global model; float32 of shape (num_parameters,).
-            average: Returns the mean of a vector over the workers. It is called only if the loop has edited the model.
+            average: Returns the mean of a vector over the workers. It is called only if the loop has masked the model.
         """
         observation, self._observation = self._observation, None
         if observation is None:
@@ -87,12 +88,14 @@ class FinalWeightsCheck:
         with suppress(LoscarError):  # The script may have cast its model, and the server may have exited.
             values = self._model.gather(self._selection).values()
             tolerance = FINAL_WEIGHTS_TOLERANCE * self._norms(values)
-            if not (is_edited & (self._norms(values - final[self._coordinates]) > tolerance)).any():
+            change = values - final[self._coordinates]
+            is_masked = is_edited & (self._norms(change * (values != 0)) <= tolerance)
+            if not (is_masked & (self._norms(change) > tolerance)).any():
                 return
-            different = np.flatnonzero(is_edited & (self._norms(values - average(values)) > tolerance))
+            different = np.flatnonzero(is_masked & (self._norms(values - average(values)) > tolerance))
             if different.size:
                 log.warning(
-                    "the workers end with different values of %s, because their loops edit it differently after each "
+                    "the workers end with different values of %s, because their loops mask it differently after each "
                     "step, as AdaLoRA does. They also undo each other's training: use the same mask on all workers",
                     self._model.layout.parameters[different[0]].name,
                 )

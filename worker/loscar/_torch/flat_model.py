@@ -139,12 +139,15 @@ class FlatModel:
         )
         self.buffers = BufferSync(buffers)
         names = StateDictNames(module)
+        trained_specs = tuple(names.describe_trained(make_tensor_spec(unwrapped_name(module, n), p)) for n, p in named)
+        buffer_specs = tuple(names.describe(ref.spec) for ref in buffers)
         self.layout = Layout(
-            tuple(names.describe_trained(make_tensor_spec(unwrapped_name(module, n), p)) for n, p in named),
-            tuple(names.describe(ref.spec) for ref in buffers),
+            trained_specs,
+            buffer_specs,
             fingerprint_tensors(self._frozen),
             encode_metadata(metadata),
             tuple(spec for spec in fingerprint_tensors(non_persistent) if metadata_key(spec) not in excluded),
+            has_unsaved_state=not names.are_covered_by(trained_specs + buffer_specs),
         )
         self._first_coordinate = 0
         self._storage_map = _move_to_storages(self.parameters)
@@ -213,6 +216,7 @@ class FlatModel:
         The flat tensors still hold the values from before such a change.
         """
         self.change_detector.disable()
+        self.frozen_check.disable()  # The owner may have merged an adapter to export it.
         for p, spec, (storage_index, start) in zip(
             self.parameters, self.layout.parameters, self._storage_map.storage_offsets, strict=True
         ):

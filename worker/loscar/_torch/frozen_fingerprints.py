@@ -44,7 +44,8 @@ class FrozenTensorCheck:
     """Warns if training changes a tensor that is not averaged, as ReLoRA does when it merges an adapter.
 
     There is at most one warning for frozen tensors and one for non-persistent buffers.
-    Only the values at the time of a step count, so a script may merge an adapter to evaluate or export its model.
+    Only the values at a step and at the start of `Session.finish` count, so a script may merge an adapter temporarily
+    to evaluate its model, or after the run to export it.
 
     Args:
         frozen: The frozen tensors and non-persistent buffers that the run does not synchronize.
@@ -113,6 +114,10 @@ class FrozenTensorCheck:
                 )
                 reported = self._expected.keys() - self._non_persistent
             self._expected = {name: other for name, other in self._expected.items() if name not in reported}
+
+    def disable(self) -> None:
+        """Start no further comparisons."""
+        self._frozen = ()
 
 
 def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:

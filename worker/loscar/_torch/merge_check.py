@@ -34,6 +34,9 @@ MAX_SAMPLED_VALUES = 1 << 10
 MIN_MERGED_VALUES = 8
 """Number of sampled values that a merge must change for a trial to count, unless all parameters are smaller."""
 
+MAX_WAITING_STEPS = 16
+"""Steps for which a merge waits for an optimizer step. A parameter that requires gradients may be in no optimizer."""
+
 PAUSE_FACTOR = 1.25
 """Factor by which the step count grows between a passed trial and the next, which examines another parameter."""
 
@@ -60,6 +63,7 @@ class MergeCheck:
         self._steps = 0
         self._next_trial_step = 0.0
         self._num_failed_trials = 0
+        self._num_waiting_steps = 0
         self._merge: Tensor | None = None  # What has been merged since the parameter's last optimizer step.
         self._trial: _Trial | None = None
         self._result: tuple[str, HostCopy] | None = None  # With the optimizer's name. A GPU may still be computing it.
@@ -85,6 +89,9 @@ class MergeCheck:
         self._end_trial()  # The optimizer's step may have raised an exception.
         if self._result is not None and self._result[1].is_ready:
             self._evaluate(*self._result)
+        self._num_waiting_steps += self._merge is not None
+        if self._result is None and self._num_waiting_steps > MAX_WAITING_STEPS:
+            self._select_next_parameter()
         if self._result is not None or steps < self._next_trial_step:
             yield
             return
@@ -102,10 +109,7 @@ class MergeCheck:
         if is_conclusive and kept_norm < MAX_KEPT_FRACTION * merge_norm:
             self._num_failed_trials += 1
         elif is_conclusive or not self._num_failed_trials:
-            self._num_failed_trials = 0
-            self._next_trial_step = self._steps * PAUSE_FACTOR
-            self._index = next(self._indices)
-            self._merge = None
+            self._select_next_parameter()
         if self._num_failed_trials == len(IS_WITHHELD_BY_TRIAL):
             self._num_failed_trials = 0
             name = self._model.layout.parameters[self._index].name
@@ -116,11 +120,18 @@ class MergeCheck:
                 "tensor of the same shape in `optimizer.state[parameter]`"
             )
 
+    def _select_next_parameter(self) -> None:
+        self._num_failed_trials = self._num_waiting_steps = 0
+        self._next_trial_step = self._steps * PAUSE_FACTOR
+        self._index = next(self._indices)
+        self._merge = None
+
     def _before_step(self, optimizer: Optimizer) -> None:
         parameter = self._model.parameters[self._index]
         if self._merge is None or not any(p is parameter for group in optimizer.param_groups for p in group["params"]):
             return
         merge, self._merge = self._merge, None
+        self._num_waiting_steps = 0
         if self._result is not None:
             return
         # LBFGS may reach the same minimum from any start. At powers of two, the ranks of a worker compare their models

@@ -5,6 +5,7 @@ These can differ from the registered names, because a module may omit or rename 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 import torch
@@ -43,6 +44,10 @@ class StateDictNames:
         """Return `describe(spec)`, but never omit the tensor. A module may save it only once it has been trained."""
         described = self.describe(spec)
         return described if described.saved_names else replace(described, persistent=True)
+
+    def are_covered_by(self, specs: Iterable[TensorSpec]) -> bool:
+        """Return whether a model file with these tensors has every key."""
+        return self._keys <= {name for spec in specs for name in spec.saved_names}
 
 
 def _memory_of(value: object) -> tuple[object, ...] | None:
