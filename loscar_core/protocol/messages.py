@@ -621,6 +621,7 @@ class HeartbeatReply:
         round: For a straggler, the last committed synchronous round; otherwise 0.
         data: The updated assignment for each dataset in the heartbeat.
         micro_batches: The worker's next micro-batches, if the heartbeat reported a position.
+        is_discarded: Whether the divergence guard discards the worker's updates, so that its steps do not count.
     """
 
     timestamp_ns: int
@@ -629,6 +630,7 @@ class HeartbeatReply:
     round: int = 0
     data: tuple[DataAssignment, ...] = ()
     micro_batches: MicroBatchAssignment | None = None
+    is_discarded: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -286,14 +286,17 @@ class ServerStateMachine(ServerState):
     def _on_heartbeat(self, member: Member, heartbeat: Heartbeat) -> None:
         report = heartbeat.report
         committed_round = None
+        is_discarded = False
         if self.handler.aggregator is not None:
+            is_discarded = self.handler.aggregator.weighting.guard.is_quarantined(member.name)
             self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps, report.loss)
             committed_round = self.handler.aggregator.aggregator_for(member).replica.position.round
         has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
         member.stats.record_heartbeat(heartbeat, committed_round, self.now)
         if has_new_fingerprint:
             warn_about_batches(self, member)
-        if self.phase is ServerPhase.RUNNING and self.replica is not None:  # Earlier reports may precede a rollback.
+        # Earlier reports may precede a rollback.
+        if self.phase is ServerPhase.RUNNING and self.replica is not None and not is_discarded:
             self.step_counter.on_report(
                 member.stats.speed.steps, self.replica.steps, self.config.max_steps, self.limits.heartbeat_s, self.now
             )
@@ -306,10 +309,9 @@ class ServerStateMachine(ServerState):
         assignment = None
         if heartbeat.micro_batches is not None and self.config.split_work:
             assignment = on_micro_batch_report(self, member, heartbeat.micro_batches)
-        self.send(
-            member,
-            HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.run_steps, run_round, data, assignment),
-        )
+        steps = self.run_steps
+        reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, data, assignment, is_discarded)
+        self.send(member, reply)
         if report.done and (reason := self.handler.find_reason_to_end()) is not None:
             self._stop(reason)
 

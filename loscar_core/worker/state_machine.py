@@ -308,6 +308,8 @@ class WorkerStateMachine:
                 return self._open_round(message.plan, message.elapsed_s, message.pause_ms, message.resend_from)
             case HeartbeatReply():
                 self.progress.on_heartbeat_reply(message)
+                if message.is_discarded:
+                    self.builder.run_steps.reset()
                 return [HeartbeatAcked(message.timestamp_ns, message.data, message.micro_batches)]
             case RosterChange():
                 self._on_roster_change(message)

@@ -99,6 +99,21 @@ def test_an_attached_loop_reports_the_loss_of_its_backward_passes(processes: Pro
             assert attached.session.internals.servers.stats.losses.recent_mean() == pytest.approx(value), step
 
 
+def test_a_loop_with_a_scaler_that_rarely_reports_its_loss_is_judged_by_its_backward_passes(
+    processes: Processes,
+) -> None:
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    with loscar.join(processes.server("--max-steps", "100", "--linger", "0s").address, model) as session:
+        session.report_loss(7.0)
+        for _ in range(2 * LOSS_WINDOW_STEPS):
+            scaled_after_an_overflow(lambda: model(torch.ones(4)).sum() * 1e-9 + 2.5, optimizer)
+            session.step()
+        assert session.internals.servers is not None
+        assert session.internals.servers.stats.losses.recent_mean() == pytest.approx(2.5)
+        session.close()
+
+
 def test_a_worker_with_a_hundredfold_learning_rate_is_told_and_does_no_harm(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -194,6 +194,21 @@ def test_a_restarted_server_quarantines_the_same_worker() -> None:
     assert [line.split()[1] for line in run.logged(ALARM)] == ["w0", "w0"]
 
 
+@pytest.mark.slow
+def test_the_discarded_steps_of_the_fastest_worker_do_not_count_toward_the_limit() -> None:
+    run = FaultyFleet(task("adam"), [1, 0.5], lr_factor=lambda index, _: 1 if index else 100, config={"max_steps": 120})
+    run.run()
+    assert run.steps_of(1) >= 110
+
+
+@pytest.mark.slow
+def test_a_quarantined_worker_is_released_when_the_others_have_stopped() -> None:
+    fleet = Fleet((1, 1), pause=(0.2, 10.0))
+    run = FaultyFleet(task("adam"), fleet, lr_factor=lambda _, done: 100 if done > 0.4 else 1)
+    run.run()
+    assert run.logged("so worker w0 is trusted again")
+
+
 def test_the_last_trusted_worker_is_still_checked() -> None:
     run = FaultyFleet(task(), [1, 1], lr_factor=lambda index, done: burst(0, done - 0.25 - 0.04 * index))
     assert run.loss() <= 1.15 * loss_alone()

@@ -158,6 +158,7 @@ class Session:
         self._holds_global_model = False
         self._warned_about_late_steps = False
         self._backward_losses = BackwardLossObserver()
+        self._reported_loss_step = -math.inf
         self._edits = EditObserver(flat_model.parameters, flat_model.shadow_weights.trains_model, self._on_edit)
         self._warned_about_samples = False
 
@@ -297,7 +298,7 @@ class Session:
 
         Args:
             loss: The loss of this step, for the server's status and its divergence guard. A tensor of any shape is
-                averaged and read in the background, so training does not wait for a GPU. If the loop never reports a
+                averaged and read in the background, so training does not wait for a GPU. For steps without a
                 loss, the session takes the sum of the step's backward passes.
             samples: Number of samples or tokens in this step on this rank, including accumulated batches. The server
                 weights the workers by it, so pass it on all of them or on none. By default, the session counts the
@@ -349,12 +350,12 @@ class Session:
         servers = self.internals.servers
         if servers is not None:
             started_s = time.perf_counter()
-            self._backward_losses.close()
+            self._reported_loss_step = servers.stats.steps
             servers.stats.losses.add(loss)
             servers.stats.overhead_s += time.perf_counter() - started_s
 
     def _on_edit(self, indices: list[int]) -> None:
-        """Tell the server that the loop has edited these parameters, and reject an edit that must not be repeated."""
+        """Tell the server that the loop has edited its weights, and reject an enlargement that would be repeated."""
         servers = self._servers
         if servers.finished:
             return
@@ -373,7 +374,8 @@ class Session:
 
     def _count_step(self) -> None:
         loss = self._backward_losses.pop_loss()
-        if loss is not None and not self._step_counter.is_step_skipped and not self.finished:
+        is_needed = self.steps > self._reported_loss_step + 1  # Some loops report only rarely.
+        if loss is not None and is_needed and not self._step_counter.is_step_skipped and not self.finished:
             self._servers.stats.losses.add(loss)
         if self._step_counter.is_step_skipped:
             if self.internals.servers is not None and not self.finished:

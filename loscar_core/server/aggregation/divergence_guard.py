@@ -8,7 +8,7 @@ and the fastest worker gets there first. Its size only tells the server to wait 
 2. If the loss has not become much worse, the deferred training is accepted in full.
 3. Otherwise the worker is *quarantined*: its updates are acknowledged without any weight. Because a worker subtracts
    what it has sent from its model, this resets it to the global model within one sweep.
-4. The quarantine ends when its updates are no longer much larger than the others'.
+4. The quarantine ends when its updates are no longer much larger than the others', or pass a stricter trial.
 
 Sizes and losses are compared with those of the other workers, so a new server reaches the same verdict as the old one.
 The guard protects against accidents. It is no defense against a worker that reports false losses.
@@ -17,7 +17,7 @@ The guard protects against accidents. It is no defense against a worker that rep
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
@@ -110,7 +110,8 @@ class _Worker:
         edited_steps: Step count at which its training loop has last edited the weights.
         was_normal: Whether its updates have ever been about as large as the others', so that its own earlier loss is
             a fair standard.
-        verdict_steps: Step count at which its trial or its quarantine began.
+        verdict_steps: Step count at which `verdict` began.
+        quarantine_steps: Step count at which its quarantine began, or None. A new trial does not end the quarantine.
         trial_size: Largest size of its updates in its last trial.
         large_steps: Step count at its last large update in quarantine.
         normal_coverage: How often its updates have covered each tensor since then.
@@ -128,6 +129,7 @@ class _Worker:
     was_normal: bool = False
     verdict: Verdict = Verdict.ACCEPT
     verdict_steps: int = 0
+    quarantine_steps: int | None = None
     trial_size: float = 0.0
     large_steps: int = 0
     normal_coverage: float = 0.0
@@ -140,7 +142,12 @@ class _Worker:
     @property
     def harmful_steps(self) -> int:
         """Steps from the beginning of its quarantine to its last large update."""
-        return self.large_steps - self.verdict_steps if self.verdict is Verdict.DISCARD else 0
+        return 0 if self.quarantine_steps is None else self.large_steps - self.quarantine_steps
+
+    def set_verdict(self, verdict: Verdict, size: float) -> None:
+        self.verdict = verdict
+        self.verdict_steps = self.steps
+        self.trial_size = size
 
     def has_waited(self, steps: int, since: int) -> bool:
         """Return whether the worker has taken `steps` steps since the step count `since`, or has stopped training."""
@@ -149,7 +156,7 @@ class _Worker:
     def reference_size(self, current_size: float) -> float:
         """Return the size with which other workers' updates are compared, or 0 if this worker offers none."""
         # A worker without steps of its own only returns the rounding errors of its merges.
-        if self.verdict is Verdict.DISCARD or not self.steps:
+        if self.quarantine_steps is not None or not self.steps:
             return 0.0
         return self.usual.size if self.usual.coverage >= 2 else max(self.usual.size, self.trial_size, current_size)
 
@@ -159,14 +166,16 @@ class DivergenceGuard:
 
     Args:
         factor: How many times larger than the others' an update must be to begin a trial. Infinity disables the guard.
+        is_idle: Returns whether the worker with a given name has taken no steps recently.
 
     Attributes:
         notices: Pairs of a worker's name and a log line about it that the server has not emitted yet.
     """
 
-    def __init__(self, factor: float) -> None:
+    def __init__(self, factor: float, is_idle: Callable[[str], bool]) -> None:
         self.notices: list[tuple[str, str]] = []
         self._factor = factor
+        self._is_idle = is_idle
         self._workers: dict[str, _Worker] = {}
 
     def verdict(self, name: str) -> Verdict:
@@ -174,11 +183,12 @@ class DivergenceGuard:
         return Verdict.ACCEPT if worker is None else worker.verdict
 
     def is_quarantined(self, name: str) -> bool:
-        return self.verdict(name) is Verdict.DISCARD
+        worker = self._workers.get(name)
+        return worker is not None and worker.quarantine_steps is not None
 
     def find_diverged(self) -> list[str]:
         """Return the workers that keep sending large updates, from a step that another worker has passed unharmed."""
-        workers = self._workers.items()
+        workers = ((name, worker) for name, worker in self._workers.items() if worker.verdict is Verdict.DISCARD)
         return [name for name, worker in workers if worker.was_passed and worker.harmful_steps >= MAX_QUARANTINE_STEPS]
 
     def retain_workers(self, names: Collection[str]) -> None:
@@ -229,7 +239,7 @@ class DivergenceGuard:
             peer = self._workers[peer_name]
             reference = peer_size * _noise_ratio(worker.latest, peer.latest)
             if worker.verdict is Verdict.DISCARD:
-                self._review_quarantine(name, size, reference, coverage)
+                self._review_quarantine(worker, size, reference, peer, coverage, is_last=is_last)
             elif num_workers == 1 or math.isinf(self._factor):  # There is nobody to protect.
                 worker.verdict = Verdict.ACCEPT
             elif self._is_harmful(worker, size, reference, peer):
@@ -238,6 +248,11 @@ class DivergenceGuard:
                 self._continue_trial(worker, size, reference, is_last=is_last)
             if worker.verdict is Verdict.ACCEPT:
                 self._record(worker, size, reference, new_steps, coverage)
+                is_comparable = size > 0 and peer is not worker and worker.usual.coverage >= 2
+                worker.was_normal |= is_comparable and size <= self._factor * reference
+                if worker.quarantine_steps is not None:
+                    worker.quarantine_steps = None
+                    self.notices.append((name, f"worker {name} has recovered; its updates are used again"))
         self._release_if_all_are_quarantined()
 
     def _is_harmful(self, worker: _Worker, size: float, reference: float, peer: _Worker) -> bool:
@@ -253,7 +268,7 @@ class DivergenceGuard:
         # Other data may explain a higher loss and somewhat larger updates.
         standard = worker if worker.was_normal or size <= 2 * self._factor * reference else peer
         first_step = worker.verdict_steps if worker.verdict is Verdict.DEFER else worker.steps
-        may_be_schedule = not is_extreme and not self._has_passed(first_step)
+        may_be_schedule = not is_extreme and worker.quarantine_steps is None and not self._has_passed(first_step)
         return not loss < standard.usual.loss_limit(SCHEDULE_LOSS_TOLERANCE if may_be_schedule else LOSS_TOLERANCE)
 
     def _continue_trial(self, worker: _Worker, size: float, reference: float, *, is_last: bool) -> None:
@@ -263,20 +278,21 @@ class DivergenceGuard:
             is_sudden = size > self._factor * max(reference, min(worker.trial_size, worker.usual.size))
             if not is_sudden or worker.latest.loss is None or not worker.steps:
                 return
-            worker.verdict = Verdict.DEFER
-            worker.verdict_steps = worker.steps
-            worker.trial_size = size
+            worker.set_verdict(Verdict.DEFER, size)
         worker.trial_size = max(worker.trial_size, size)
         is_extreme = worker.trial_size > EXTREME_SIZE_FACTOR * self._factor * reference > 0
-        has_passed = worker.has_waited(LONG_TRIAL_STEPS if is_extreme else TRIAL_STEPS, since=worker.verdict_steps)
-        if has_passed or is_last or worker.trial_size <= self._factor * reference:
+        is_repeated = worker.quarantine_steps is not None
+        steps = LONG_TRIAL_STEPS if is_extreme or is_repeated else TRIAL_STEPS
+        has_passed = worker.has_waited(steps, since=worker.verdict_steps)
+        if is_last and is_repeated:
+            worker.set_verdict(Verdict.DISCARD, 0.0)
+        elif has_passed or is_last or worker.trial_size <= self._factor * reference:
             worker.verdict = Verdict.ACCEPT
             worker.usual.size = max(worker.usual.size, worker.trial_size)
 
     def _record(self, worker: _Worker, size: float, reference: float, new_steps: int, coverage: float) -> None:
         """Add an accepted update to the worker's standard."""
         is_normal = size <= self._factor * reference
-        worker.was_normal |= is_normal and size > 0 and worker.usual.coverage >= 2
         is_edit = not is_normal and worker.steps - worker.edited_steps <= 2 * LONG_TRIAL_STEPS
         worker.usual.record_size(size, new_steps, coverage if size else 0.0)
         if not is_edit:  # An edit says nothing about the learning rate.
@@ -287,9 +303,12 @@ class DivergenceGuard:
 
     def _quarantine(self, name: str) -> None:
         worker = self._workers[name]
-        worker.verdict = Verdict.DISCARD
-        worker.verdict_steps = worker.large_steps = worker.steps
-        worker.normal_coverage = worker.trial_size = 0.0
+        worker.set_verdict(Verdict.DISCARD, 0.0)
+        worker.large_steps = worker.steps
+        worker.normal_coverage = 0.0
+        if worker.quarantine_steps is not None:
+            return
+        worker.quarantine_steps = worker.steps
         worker.was_passed = False
         loss = worker.latest.loss
         evidence = "it reports no loss" if loss is None else f"its loss has risen to {loss:.3g}"
@@ -299,27 +318,36 @@ class DivergenceGuard:
         )
         self.notices.append((name, text))
 
-    def _review_quarantine(self, name: str, size: float, reference: float, coverage: float) -> None:
-        """End a quarantine after several steps in which no tensor has had a large update."""
-        worker = self._workers[name]
-        if size > self._factor * reference:
-            worker.large_steps = worker.steps
-            worker.normal_coverage = 0.0
-            worker.was_passed = worker.was_passed or self._has_passed(worker.verdict_steps + TRIAL_STEPS)
+    def _review_quarantine(
+        self, worker: _Worker, size: float, reference: float, peer: _Worker, coverage: float, *, is_last: bool
+    ) -> None:
+        """Accept a worker again after a while without large updates, or give it a new trial if its loss is good."""
+        assert worker.quarantine_steps is not None
+        if size <= self._factor * reference:
+            worker.normal_coverage += coverage * bool(size)
+            if worker.normal_coverage >= 1 and worker.has_waited(TRIAL_STEPS, since=worker.large_steps):
+                worker.verdict = Verdict.ACCEPT
             return
-        worker.normal_coverage += coverage * bool(size)
-        if worker.normal_coverage >= 1 and worker.has_waited(TRIAL_STEPS, since=worker.large_steps):
-            worker.verdict = Verdict.ACCEPT
-            self.notices.append((name, f"worker {name} has recovered; its updates are used again"))
+        worker.large_steps = worker.steps
+        worker.normal_coverage = 0.0
+        worker.was_passed = worker.was_passed or self._has_passed(worker.quarantine_steps + TRIAL_STEPS)
+        is_due = worker.steps - worker.verdict_steps >= LONG_TRIAL_STEPS and not is_last
+        is_extreme = size > EXTREME_SIZE_FACTOR * self._factor * reference
+        has_loss = worker.latest.loss is not None
+        if is_due and has_loss and not is_extreme and not self._is_harmful(worker, size, reference, peer):
+            worker.set_verdict(Verdict.DEFER, size)
 
     def _has_passed(self, steps: int) -> bool:
-        """Return whether a worker whose updates are accepted has taken more than `steps` steps."""
-        return any(worker.verdict is Verdict.ACCEPT and worker.steps > steps for worker in self._workers.values())
+        """Return whether a worker that is training, and whose updates are accepted, has taken more than `steps`."""
+        accepted = (name for name, w in self._workers.items() if w.verdict is Verdict.ACCEPT and w.steps > steps)
+        return not all(map(self._is_idle, accepted))
 
     def _release_if_all_are_quarantined(self) -> None:
-        if not all(worker.harmful_steps >= MAX_COMMON_QUARANTINE_STEPS for worker in self._workers.values()):
+        others = (name for name, w in self._workers.items() if w.harmful_steps < MAX_COMMON_QUARANTINE_STEPS)
+        if not all(map(self._is_idle, others)):
             return
-        for name in [name for name, worker in self._workers.items() if not worker.was_passed]:
+        workers = self._workers.items()
+        for name in [n for n, w in workers if w.harmful_steps >= MAX_COMMON_QUARANTINE_STEPS and not w.was_passed]:
             del self._workers[name]
             self.notices.append((name, f"the loss has risen on all workers, so worker {name} is trusted again"))
 

@@ -41,7 +41,7 @@ class ContributionWeighting:
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
         self.aggregation = config.aggregation_rule
         self.work = WorkerStepTracker()
-        self.guard = DivergenceGuard(divergence_factor)
+        self.guard = DivergenceGuard(divergence_factor, self.work.is_idle)
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
         self._splits_work = config.split_work

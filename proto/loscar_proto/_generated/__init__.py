@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "a35485827ad5c32e78a9a89a7252d3722bedb3fc66ebb83fad90d9a18acfec5a"
+SHA256 = "563ecaf1adee786f57038655ff8dee78921fd5b8afb1081cb003f36913b1bf40"

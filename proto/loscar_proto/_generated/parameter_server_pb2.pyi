@@ -700,20 +700,22 @@ class Commit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., async_applied: _Optional[_Union[InclusionTable, _Mapping]] = ..., steps: _Optional[int] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "data", "micro_batches")
+    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "data", "micro_batches", "is_discarded")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    IS_DISCARDED_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     pending_workers: int
     steps: int
     round: int
     data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
     micro_batches: MicroBatchAssignment
-    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., micro_batches: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ...) -> None: ...
+    is_discarded: bool
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., micro_batches: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ..., is_discarded: bool = ...) -> None: ...
 
 class LogMessage(_message.Message):
     __slots__ = ("text", "is_informational")

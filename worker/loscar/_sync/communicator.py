@@ -313,7 +313,7 @@ class Communicator:
                 messages = self._make_contribution(replace(captured, values=None, buffers=None))
             else:
                 if captured.values is not None:
-                    self._non_finite.on_finite_values(indexer_size(captured.announcement.indexer))
+                    self._non_finite.on_finite_values(indexer_size(captured.announcement.indexer), engine.builder.loss)
             if messages is None:
                 on_rejected()
                 return

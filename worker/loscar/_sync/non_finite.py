@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 
 from loscar_core.errors import NonFiniteError
 
@@ -19,8 +20,9 @@ class NonFiniteGracePeriod:
         self._first_step = 0
         self._num_finite = num_parameters  # Values that were sent since the last NaN.
 
-    def on_finite_values(self, count: int) -> None:
-        self._num_finite += count
+    def on_finite_values(self, count: int, loss: float | None) -> None:
+        """Record that `count` finite values were sent. A finite recent `loss` vouches for the whole model."""
+        self._num_finite += self._num_parameters if loss is not None and math.isfinite(loss) else count
 
     def may_wait(self, name: str, total_steps: int, error: NonFiniteError) -> bool:
         """Record that the model contains NaN after `total_steps` steps, and return whether it may still recover."""

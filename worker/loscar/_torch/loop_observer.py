@@ -37,6 +37,7 @@ class BackwardLossObserver:
 
     def __init__(self) -> None:
         self._losses: list[Tensor] = []
+        self._scaled_step_losses: list[Tensor] = []  # Of the step that a gradient scaler has completed last.
         self._scale: Tensor | None = None
         self._patches = Patches()
         self._thread_id = threading.get_ident()
@@ -54,7 +55,8 @@ class BackwardLossObserver:
     def pop_loss(self) -> Tensor | None:
         """Return the sum of the losses since the last call, which is the loss of a step with accumulated gradients."""
         self._thread_id = threading.get_ident()  # A loop may run in another thread than the call of `join`.
-        losses, self._losses = self._losses, []
+        losses = self._losses or self._scaled_step_losses
+        self._losses, self._scaled_step_losses = [], []
         if len(losses) <= 1:
             return losses[0] if losses else None
         return torch.stack([loss.to(losses[0].device, torch.float32) for loss in losses]).sum()
@@ -80,7 +82,8 @@ class BackwardLossObserver:
         return scale(scaler, outputs)
 
     def _on_scaler_update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        self._losses.clear()  # They are left if the scaler has omitted the step.
+        if threading.get_ident() == self._thread_id:  # If the scaler has omitted the step, no call may take them.
+            self._scaled_step_losses, self._losses = self._losses, []
         update(*args, **kwargs)
 
 
@@ -99,7 +102,8 @@ class EditObserver:
     Merges write to the flat tensors and leave the parameters' version counters alone, as writes through `.data` do.
 
     Args:
-        on_edit: Called before an optimizer step, with the indices of the parameters that were edited.
+        on_edit: Called before an optimizer step, after an edit. Its argument has the indices of the parameters that
+            were written to only once, unlike those that the loop has swapped out and restored.
     """
 
     def __init__(
@@ -134,11 +138,11 @@ class EditObserver:
         versions = [parameter._version for parameter in self._parameters]
         if versions == self._versions:
             return
-        edited = []
+        edited = {}
         for index, (old, new) in enumerate(zip(self._versions, versions, strict=True)):
             if old != new:
                 if self._steps - self._edited_at[index] >= MIN_STEPS_BETWEEN_EDITS:
-                    edited.append(index)
+                    edited[index] = new - old
                 self._edited_at[index] = self._steps
         if edited:
-            self._on_edit(edited)
+            self._on_edit([index for index, num_writes in edited.items() if num_writes == 1])
