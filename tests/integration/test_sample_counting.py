@@ -60,6 +60,14 @@ def test_counter_adds_up_the_inputs_of_the_trained_modules(name: str) -> None:
     counter.stop_observing()
 
 
+@pytest.mark.parametrize("convert", [int, torch.tensor])
+def test_counter_takes_any_integer_and_ignores_empty_steps(convert: Callable[[int], Any]) -> None:
+    counter = SampleCounter([])
+    for samples in (5, 0, 0):
+        counter.report(convert(samples))
+        assert counter.on_step() == 5
+
+
 def test_joined_loop_reports_a_changed_batch_size_and_prefers_a_given_one(processes: Processes) -> None:
     model = nn.Linear(4, 4)
     with loscar.join(processes.server("--linger", "0s").address, model) as session:
@@ -68,8 +76,8 @@ def test_joined_loop_reports_a_changed_batch_size_and_prefers_a_given_one(proces
                 model(torch.ones(size, 4))
                 session.step()
             assert reported(session) == size
-        for invalid in (0, 2.5, "8"):
-            with pytest.raises(ConfigError, match="samples must be a positive integer"):
+        for invalid in (-1, 2.5, "8", torch.tensor(2.5), torch.tensor([1, 2])):
+            with pytest.raises(ConfigError, match="samples must be a non-negative integer"):
                 session.step(samples=invalid)  # type: ignore[arg-type]
         session.step(samples=1000)
         assert reported(session) == 1000

@@ -14,6 +14,8 @@ from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.partition import BatchIterator
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import Aggregation, OuterStepMode
+from loscar_core.server.aggregation.accumulator import BucketSum
+from loscar_core.server.rounds.straggler_aggregator import _AsyncAccumulator
 
 NUM_ROWS = 384
 STRAGGLING = f"{LINK};{LINK};{SLOW_LINK}"
@@ -90,6 +92,23 @@ def test_rows_of_a_slow_worker_learn_as_if_it_trained_them_alone(case: str) -> N
     alone = remaining_error(task, [1 / 3], config={"outer_step": OuterStepMode.OFF})
     together = remaining_error(task, [1, 1, 1 / 3], **options)
     assert together <= MAX_RATIO_WITH_NOISE.get(case, 1.1) * alone
+
+
+@pytest.mark.slow
+def test_rows_that_all_workers_train_are_not_rare_for_a_slow_straggler(monkeypatch: pytest.MonkeyPatch) -> None:
+    rare_fractions = []
+    aggregate = _AsyncAccumulator._aggregate
+
+    def record(accumulator: _AsyncAccumulator, state: BucketSum, out: Any) -> None:
+        assert state.weights is not None
+        rare_fractions.append(sum(np.diff(ranges)[::2].sum() for ranges in state.weights.rare_rows) / out.size)
+        aggregate(accumulator, state, out)
+
+    monkeypatch.setattr(_AsyncAccumulator, "_aggregate", record)
+    config = {"wire_dtype": WireDtype.INT2}
+    # With small batches, the straggler does little work, but its updates are as long as the others'.
+    FaultyFleet(Imitation(), [1, 1, 1], link=STRAGGLING, batch_sizes=(128, 128, 8), config=config).run()
+    assert np.mean(rare_fractions) < 0.05
 
 
 class Pruned(Imitation):

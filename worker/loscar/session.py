@@ -287,7 +287,7 @@ class Session:
 
     # --- Training -------------------------------------------------------------------------------------------
 
-    def step(self, loss: Tensor | float | None = None, *, samples: int | None = None) -> None:
+    def step(self, loss: Tensor | float | None = None, *, samples: int | Tensor | None = None) -> None:
         """Count an optimizer step, and when due, send parameters to the server and merge the averages it returned.
 
         Call this after every optimizer step. With `overlap_steps="auto"`, it waits for the network only at the end of
@@ -302,10 +302,10 @@ class Session:
                 loss, the session takes the sum of the step's backward passes.
             samples: Number of samples or tokens in this step on this rank, including accumulated batches. The server
                 weights the workers by it, so pass it on all of them or on none. By default, the session counts the
-                inputs of the model.
+                inputs of the model. An integer tensor with one element is read at once, and 0 is ignored.
 
         Raises:
-            ConfigError: If `samples` is not a positive integer, or the optimizer overwrites the merged averages.
+            ConfigError: If `samples` is negative or not an integer, or the optimizer overwrites the merged averages.
             ModelChangedError: If a trainable parameter was added or replaced after `join`.
             NonFiniteError: If the model has contained NaN or infinity for 100 steps.
             ServerLostError: If no server was reachable for `NetworkOptions.server_timeout_s`.

@@ -54,6 +54,9 @@ WeightFn = Callable[[Bucket, Mapping[int, float]], BucketWeights]
 ALL_ZERO_BUCKET_CRC = -1
 """Stands in for the CRC of a bucket that was sent without values, because the worker had no changes in it."""
 
+MAX_STEP_COUNT_RISE = 1 << 24
+"""Largest rise of the run's step count in one round, so that false reports cannot make the count overflow."""
+
 
 @dataclass(slots=True)
 class _PartialUpload:
@@ -285,7 +288,7 @@ class RoundAccumulator:
             keeps_encoded = wire_dtype.itemsize < 1 or (saves_memory and wire_dtype is not WireDtype.FLOAT32)
             self._sums.append(BucketSum(bucket, wire_dtype, keeps_encoded))
         self._num_open = len(self._sums)
-        self._run_steps: dict[int, int] = {}  # `Contribution.run_steps` by slot.
+        self._run_steps: dict[int, int] = {}  # The plausible part of `Contribution.run_steps`, by slot.
         self._interrupted_slots: set[int] = set()
         self._replica = replica
         self.residual = residual
@@ -411,7 +414,9 @@ class RoundAccumulator:
             raise MalformedMessageError(f"bucket index must be below {len(self.buckets)}, got {message.bucket}")
         state = self._sums[message.bucket]
         if message.bucket == 0 and message.offset == 0 and slot not in state.received:
-            self._run_steps[slot] = message.run_steps
+            # The count never falls, so a claim must be backed by steps. The factor lets a count that lags catch up.
+            max_rise = min(2 * message.update_steps, MAX_STEP_COUNT_RISE)
+            self._run_steps[slot] = min(message.run_steps, self._replica.steps + max_rise)
         if message.update_steps:
             self._stepped_slots.add(slot)
         # Other buckets may come first, so only a chunk of the incomplete one shows whether the worker begins again.

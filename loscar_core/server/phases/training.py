@@ -56,6 +56,9 @@ SPEED_CHECK_INTERVAL_S = 10.0
 MIN_LOGGED_DROP_FRACTION = 0.1
 """Dropped steps are logged if they are this fraction of the worker's total, so that a bad link cannot flood the log."""
 
+MAX_DROPPED_STEPS = 1 << 62
+"""Cap on a worker's total of dropped steps, which must fit into a checkpoint even after false reports."""
+
 MAX_VALUES_PER_EVENT = 1 << 18
 """Number of values after which the server stops aggregating buckets until the next tick, to answer heartbeats.
 
@@ -462,7 +465,7 @@ class Training(PhaseHandler):
             late = late_updates.pop(0)
             if self.aggregator.weighting.aggregation is Aggregation.MEAN:
                 continue  # The plain mean takes every update in full.
-            total = totals.get(late.name, 0) + late.dropped_steps
+            total = min(totals.get(late.name, 0) + late.dropped_steps, MAX_DROPPED_STEPS)
             if late.name in totals or len(totals) < self.limits.max_workers:
                 totals[late.name] = total
             if late.dropped_steps < MIN_LOGGED_DROP_FRACTION * total:

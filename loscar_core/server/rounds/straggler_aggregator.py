@@ -29,7 +29,7 @@ from loscar_core.selection.selectors import TOP_K_SELECTIONS, Indexer, Selection
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.rare_rows import Progress
-from loscar_core.server.aggregation.update_rule import block_norms
+from loscar_core.server.aggregation.update_rule import block_norms, decoded
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
@@ -231,13 +231,19 @@ class _AsyncAccumulator(RoundAccumulator):
 
     def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
         """Add what the other workers have contributed since the straggler last received these coordinates."""
+        assert self._rows is not None
         progress = super()._progress_to_compare(state, selected)
         for own in list(progress.values()):
             others = self._sync.values_with_error_feedback(selected) - self._replica.vector[selected]
             norms = block_norms(others)
             # The difference includes the quantization error of the last reply, which held the straggler's own update.
             noise_norms = MAX_REPLY_SHRINKAGE * np.maximum(norms, own.norms)
-            progress[-1] = Progress(others, norms, speed=1.0, noise_norms=noise_norms)
+            # That much noise can also explain real training, so the straggler's low speed must not make their rows
+            # seem short. It counts only as far as an update of few rows shows that the data differs between rows.
+            is_nonzero = decoded(own.update, others.size) != 0
+            is_trained = np.logical_or.reduceat(is_nonzero, self._rows.starts(selected))
+            speed = min(1.0, own.speed * is_trained.size / max(1, int(is_trained.sum())))
+            progress[-1] = Progress(others, norms, speed, noise_norms=noise_norms)
         return progress
 
     def _aggregate(self, state: BucketSum, out: Floats) -> None:

@@ -93,10 +93,10 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.base,
         message.total,
         message.total_steps,
-        message.update_steps,
-        message.samples_per_step,
+        check_at_most(message.update_steps, "number of steps in an update"),
+        check_at_most(message.samples_per_step, "number of samples per step"),
         check_at_most(message.run_steps, "step count"),
-        message.missed_steps,
+        check_at_most(message.missed_steps, "number of missed steps"),
         message.loss if message.HasField("loss") else None,
         message.num_edits,
     )

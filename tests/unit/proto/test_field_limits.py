@@ -147,3 +147,11 @@ def test_control_characters_in_text_fields_are_replaced() -> None:
     stop = decode_from_worker(stop_run=pb.StopRun(reason="a\tb"))
     assert isinstance(stop, StopRun)
     assert stop.reason.isprintable()
+
+
+@pytest.mark.parametrize("field", ["update_steps", "missed_steps", "samples_per_step", "run_steps"])
+def test_huge_count_in_a_contribution_is_rejected(field: str) -> None:
+    message = pb.WorkerMessage(contribution=pb.Contribution(term=1, round=1))
+    setattr(message.contribution, field, HUGE)
+    with pytest.raises(MalformedMessageError, match="must be at most"):
+        decode_worker_message(message.SerializeToString())

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import operator
 from collections import Counter, deque
 from collections.abc import Iterable
 from math import prod
-from numbers import Integral
 from statistics import median_high
+from typing import SupportsIndex
 
 from torch import Tensor, nn
 
@@ -41,14 +42,20 @@ class SampleCounter:
         self._seen: Counter[int] = Counter()  # In the current step, by the ID of the module.
         self._is_given = False
 
-    def report(self, samples: int) -> None:
-        """Record the size of a step as the user gives it. Raises ConfigError unless it is a positive integer."""
-        if not isinstance(samples, Integral) or not 0 < samples < MAX_SAMPLES:
-            raise ConfigError(f"samples must be a positive integer, such as len(inputs), got {samples!r}")
+    def report(self, samples: SupportsIndex) -> None:
+        """Record the size of a step as the user gives it. Raises ConfigError unless it is a non-negative integer."""
+        try:
+            count = operator.index(samples)
+        except TypeError:
+            count = None
+        if count is None or not 0 <= count < MAX_SAMPLES:
+            raise ConfigError(f"samples must be a non-negative integer, such as len(inputs), got {samples!r}")
+        if count == 0:  # A fully masked batch says nothing about the usual size of a step.
+            return
         if not self._is_given:
             self._is_given = True
             self._recent.clear()
-        self._recent.append(int(samples))
+        self._recent.append(count)
 
     def on_step(self) -> int:
         """Finish counting a step, and return the usual number of samples in a step, or 0 if it is unknown."""

@@ -149,3 +149,21 @@ def test_unsent_steps_count_from_the_last_round_that_included_the_coordinates() 
     assert unsent.steps_in(40, 30) == 8  # A dense round: the mean of 15, 10, 5 and 0.
     unsent.restart(1000)
     assert unsent.steps_in(10, 1003) == 3
+
+
+@pytest.mark.parametrize(("update_steps", "max_count"), [(10, 120), (1 << 62, 1 << 25)])
+def test_a_false_count_of_the_run_has_a_bounded_effect(update_steps: int, max_count: int) -> None:
+    workers = Workers(1)
+    workers.play((100, 1.0))
+    workers.send(0, workers.contribution(1.0, total_steps=110, update_steps=update_steps, run_steps=1 << 62))
+    assert 110 <= workers.machine.run_steps <= max_count
+
+
+def test_total_of_falsely_dropped_steps_fits_into_a_checkpoint() -> None:
+    workers = Workers(1)
+    for _ in range(12):
+        workers.send(0, workers.contribution(1.0, update_steps=1 << 62, missed_steps=1 << 62))
+        workers.drained(0)
+    *_, saved = workers.machine.iter_saved_state()
+    assert saved is not None
+    assert 0 < sum(saved.dropped_steps.values()) < 1 << 64
