@@ -22,6 +22,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.result import SimulatedMerge, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
@@ -72,7 +73,7 @@ def make_engine(**end: Any) -> WorkerStateMachine:
     view = FlatModel(nn.Linear(2, 2))
     engine = WorkerStateMachine("w", b"0" * 16, view.layout, view.read_parameters(), view.read_buffers())
     engine.run.config, engine.progress.elapsed_s = RunConfig(**end), 30.0
-    engine.plan = SimpleNamespace()  # type: ignore[assignment]
+    engine.plan = SimpleNamespace(kind=RoundKind.TRAIN)  # type: ignore[assignment]
     return engine
 
 
@@ -87,7 +88,7 @@ def test_progress_pauses_without_a_server_and_never_decreases() -> None:
     engine.plan = None  # The server has died.
     now += 40
     assert stats.progress == pytest.approx(0.5)
-    engine.plan, engine.progress.elapsed_s = SimpleNamespace(), 45.0  # type: ignore[assignment]
+    engine.plan, engine.progress.elapsed_s = SimpleNamespace(kind=RoundKind.TRAIN), 45.0  # type: ignore[assignment]
     assert stats.progress == pytest.approx(0.5), "the new server's clock is behind"
     now += 10
     assert stats.progress == pytest.approx(0.55)

@@ -252,11 +252,12 @@ def test_incomplete_bucket_is_discarded_when_its_stream_is_replaced() -> None:
     assert server.round == 1
 
 
-def test_worker_raises_on_nan_weights_before_sending() -> None:
+def test_worker_that_has_stopped_training_raises_on_nan_weights_before_sending() -> None:
     run = make_cluster(1)
     run.drain()
     worker = run.workers[0]
     worker.live[:] = np.nan
+    worker.session.stats.draining = True
     worker.capture()
     with pytest.raises(NonFiniteError, match="nothing was sent"):
         run.run_io_callbacks(worker)

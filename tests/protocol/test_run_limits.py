@@ -59,7 +59,7 @@ def test_slow_worker_continues_the_count_of_a_fast_one(link: str) -> None:
     slow_steps: list[int] = []
     run.at(40, lambda: slow_steps.append(run.steps[1]))
     run.run()
-    assert 100 <= run.steps[0] + run.steps[1] - slow_steps[0] <= 120
+    assert 100 <= run.steps[0] + run.steps[1] - slow_steps[0] <= 125  # The fast worker's unsent steps are lost.
 
 
 def test_step_count_survives_a_server_restart_between_preemptions() -> None:

@@ -187,7 +187,7 @@ def test_a_report_does_not_wait_for_losses(monkeypatch: pytest.MonkeyPatch) -> N
         assert stats.make_report(status).loss is None
         stats.losses.add(torch.tensor(4.0))
         assert stats.make_report(status).loss is None
-    assert [stats.make_report(status).loss for _ in range(2)] == [2, 4]
+    assert stats.make_report(status).loss == 3
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (2,)], ids=str)

@@ -71,7 +71,7 @@ class LossMeter:
             return
         # Take a fixed number, because the training thread may keep appending.
         losses = [self._pending.popleft() for _ in range(len(self._pending))]
-        if not any(isinstance(loss, Tensor) and not loss.is_cpu for loss in losses):
+        if not any(isinstance(loss, Tensor) for loss in losses):
             self._record([float(loss) for loss in losses])
             return
         device = losses[-1].device if isinstance(losses[-1], Tensor) else torch.device("cpu")

@@ -32,13 +32,12 @@ def make_replica() -> GlobalModelReplica:
 
 
 def test_run_clock_includes_previous_servers_and_stops_at_the_end() -> None:
-    clock = RunClock()
-    assert clock.elapsed_s(5.0) == -1
-    clock = RunClock(previous_elapsed_s=100.0)
+    assert RunClock(0.0).elapsed_s(5.0) == -1
+    clock = RunClock(100.0)
     assert clock.elapsed_s(5.0) == 100
-    clock.started_s = 5.0
+    clock.start(5.0)
     assert clock.elapsed_s(8.0) == 103
-    clock.ended_s = 9.0
+    clock.stop(9.0)
     assert clock.elapsed_s(50.0) == 104
 
 
