@@ -128,6 +128,7 @@ def test_worker_reconnects_to_the_address_that_was_set(processes: Processes) -> 
         session.set_address(second.address)
         first.signal(signal.SIGKILL)
         wait_until(lambda: status_of(second.address).members, "the worker joins the second server")
+        session.close()  # Finishing would wait for the new server's recovery timeout.
 
 
 def join(server: Server, trainer: Trainer, name: str = "w", **options: Any) -> Session:

@@ -251,7 +251,7 @@ def test_without_the_guard_the_same_burst_ruins_the_model() -> None:
 @pytest.mark.parametrize("config", [{}, {"aggregation": Aggregation.MEAN}, {"selection": SelectionKind.TOPK}], ids=str)
 @pytest.mark.slow
 def test_a_worker_recovers_after_a_burst_and_counts_again(config: dict[str, Any]) -> None:
-    run = FaultyFleet(task(), [1, 1], lr_factor=burst, config=config)
+    run = FaultyFleet(task(), [1, 1], lr_factor=lambda index, done: burst(index, done + 0.3), config=config)
     assert run.loss() <= 1.1 * loss_alone()
     assert run.logged("worker w0 has recovered")
     assert not run.errors

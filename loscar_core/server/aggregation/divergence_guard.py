@@ -265,10 +265,12 @@ class DivergenceGuard:
         loss = worker.latest.loss
         if loss is None:
             return is_extreme and size > self._factor * worker.usual.size
+        if worker.quarantine_steps is not None:  # Its own standard dates from before the quarantine.
+            return not loss < min(worker.usual.loss_limit(LOSS_TOLERANCE), peer.usual.loss_limit(LOSS_TOLERANCE))
         # Other data may explain a higher loss and somewhat larger updates.
         standard = worker if worker.was_normal or size <= 2 * self._factor * reference else peer
         first_step = worker.verdict_steps if worker.verdict is Verdict.DEFER else worker.steps
-        may_be_schedule = not is_extreme and worker.quarantine_steps is None and not self._has_passed(first_step)
+        may_be_schedule = not is_extreme and not self._has_passed(first_step)
         return not loss < standard.usual.loss_limit(SCHEDULE_LOSS_TOLERANCE if may_be_schedule else LOSS_TOLERANCE)
 
     def _continue_trial(self, worker: _Worker, size: float, reference: float, *, is_last: bool) -> None:
