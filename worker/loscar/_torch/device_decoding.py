@@ -51,8 +51,8 @@ def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: tor
     host_headers = padded[: 2 * num_groups].view("<u2")
     headers = data[: 2 * num_groups].view(torch.int16).view(num_groups, 1)
     table_rows = data[2 * num_groups :].int().view(num_groups, -1)
-    if (offsets := codec.table_offsets(host_headers)).any():
-        table_rows += copy_to_device(torch.from_numpy(offsets.astype(np.int32)), device)[:, None]
+    if codec.table_offsets(host_headers).any():  # Computing the offsets again is cheaper than uploading them.
+        table_rows += 256 * (headers & packed_format.SPARSE) * (1 + (headers < 0))
     levels = _levels_by_byte(codec, device).index_select(0, table_rows.view(-1)).view(num_groups, group_size)
     num_whole = count // group_size  # A short last group is never rotated.
     if isinstance(codec, RotatingCodec):
