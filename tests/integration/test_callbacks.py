@@ -243,7 +243,7 @@ def test_lightning_validates_and_saves_the_global_model(processes: Processes, li
     with second_worker(server, other, other.inner):
         trainer.fit(module, DataLoader(Samples(), 4), DataLoader(Samples(), 4 * BATCHES))
     saved_during_run = 0
-    for file in (tmp_path / "saved").iterdir():
+    for file in (tmp_path / "saved").glob("*.ckpt"):
         saved = torch.load(file, weights_only=False)
         vector = torch.cat([p.reshape(-1) for p in saved["state_dict"].values()]).numpy()
         state = saved["callbacks"].get("LoscarCallback")
@@ -284,21 +284,17 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     module = lightning_net(lightning)
     callback = LoscarCallback(server.address, name="lightning")
-    losses: list[float] = []
     seen: list[float] = []
 
     class Watch(lightning.Callback):  # type: ignore[name-defined, misc]
-        def on_train_start(self, *_: object) -> None:
-            assert callback.session is not None
-            step = callback.session.step
-            callback.session.step = lambda loss: (losses.append(float(loss)), step(loss=loss))  # type: ignore
-
         def on_before_backward(self, trainer: object, module: object, loss: Tensor) -> None:
             seen.append(loss.item() * ACCUMULATE)
 
     lightning_trainer(lightning, tmp_path, callback, Watch(), max_steps=4).fit(module, DataLoader(Samples(), 4))
-    assert losses == pytest.approx(seen[ACCUMULATE - 1 :: ACCUMULATE])
-    assert len(losses) == 4
+    assert len(seen) == 4 * ACCUMULATE
+    assert callback.session is not None
+    assert callback.session.internals.servers is not None
+    assert callback.session.internals.servers.stats.losses.recent_mean() == pytest.approx(np.mean(seen))
     [departure] = departures(server, "lightning")
     assert (departure.reason, departure.detail) == ("finished", "")
 
@@ -442,7 +438,7 @@ def test_huggingface_with_the_same_max_steps_as_the_run_ends_with_the_global_mod
     server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--max-steps", "40")
     model, other = Net(), Net(1)
     callback = LoscarCallback(server.address, name="huggingface", split_data=True)
-    with second_worker(server, other, other, step_s=0.03):
+    with second_worker(server, other, other, step_s=0.25):  # Its steps during a stall of the trainer count too.
         huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=40).train()
     assert model.vector().tobytes() == other.vector().tobytes()
     assert 4 <= status_of(server.address).epochs <= 5, "the other worker does not use the split data"
