@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import socket
 import threading
@@ -215,7 +216,7 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
     assert diverging.wait() == 13
     assert departures(server, "nan")[-1].reason == "failed"
     assert "not finite" in departures(server, "nan")[-1].detail
-    state.parent.rmdir()
+    shutil.rmtree(state.parent)
     signaled[0].signal(signal.SIGTERM)
     signaled[1].signal(signal.SIGINT)
     assert [w.wait() for w in signaled] == [0, 0]
