@@ -289,7 +289,7 @@ class ServerStateMachine(ServerState):
         is_discarded = False
         if self.handler.aggregator is not None:
             is_discarded = self.handler.aggregator.weighting.guard.is_quarantined(member.name)
-            self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps, report.loss)
+            self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps)
             committed_round = self.handler.aggregator.aggregator_for(member).replica.position.round
         has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
         member.stats.record_heartbeat(heartbeat, committed_round, self.now)

@@ -50,7 +50,6 @@ class WorkerStepHistory:
         max_steps: Highest step count in any of its contributions and heartbeats.
         stepped_at: Clock at which `max_steps` last grew.
         seen_at: Clock at its last contribution or heartbeat.
-        loss: Training loss in its last heartbeat, if it reports one.
         late_scale: Factor for its updates until the clock reaches `late_until`.
         late_steps: Steps in these updates beyond the work that the others did meanwhile. They count as recent.
     """
@@ -61,7 +60,6 @@ class WorkerStepHistory:
     max_steps: int = 0
     stepped_at: float = 0.0
     seen_at: float = 0.0
-    loss: float | None = None
     late_scale: float = 1.0
     late_steps: float = 0.0
     late_until: float = 0.0
@@ -186,12 +184,11 @@ class WorkerStepTracker:
         if (dropped_steps := round(dropped_fraction * steps)) > 0:
             self.late_updates.append(LateUpdate(name, steps, dropped_steps, missed_steps))
 
-    def on_heartbeat(self, name: str, total_steps: int, loss: float | None) -> None:
+    def on_heartbeat(self, name: str, total_steps: int) -> None:
         """Record a heartbeat. Heartbeats show that a worker is idle, but they never affect its speed."""
         record = self.records.get(name)
         if record is not None:
             record.observe(total_steps, self._clock)
-            record.loss = loss
 
     def recent_steps(self, name: str) -> float | None:
         """Return the worker's optimizer steps in a recent period of equal length for all workers; None if unknown."""

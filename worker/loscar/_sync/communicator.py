@@ -544,7 +544,6 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         global_steps=engine.progress.global_steps,
         step_offset=engine.builder.run_steps.offset,
         pending_workers=engine.progress.pending_workers,
-        has_peers=engine.replica.members > 1 or (engine.plan is not None and engine.plan.kind.is_async),
         traffic=TrafficCounters(
             engine.builder.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred
         ),

@@ -48,7 +48,6 @@ class EngineStatus(NamedTuple):
         global_steps: The run's step count, as last reported by the server.
         step_offset: The run's step count in the local model, minus the worker's own; None if it is unknown.
         pending_workers: Number of workers that the start or the end of the run still waits for.
-        has_peers: Whether other workers took part in the run at the last committed round.
     """
 
     name: str
@@ -65,12 +64,16 @@ class EngineStatus(NamedTuple):
     global_steps: int
     step_offset: int | None
     pending_workers: int
-    has_peers: bool
     traffic: TrafficCounters
 
     @property
     def run_name(self) -> str:
         return "" if self.config is None else self.config.name or self.run_id.hex()
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether other workers take part in the run. A straggler's rounds have only one member."""
+        return self.members > 1 or (self.plan is not None and self.plan.kind.is_async)
 
     @property
     def run_finished(self) -> bool:
