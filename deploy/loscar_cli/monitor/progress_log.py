@@ -18,6 +18,28 @@ EARLY_PERIOD_S = 300.0
 LATE_INTERVAL_S = 60.0
 
 
+class ProgressLog:
+    """Turns the successive statuses of a run into lines for its user."""
+
+    def __init__(self) -> None:
+        self._names: set[str] = set()
+        self._next_line_s = EARLY_INTERVAL_S
+
+    def update(self, status: RunStatus) -> list[str]:
+        """Return the lines that are due: who has joined or left, and periodically the progress."""
+        if status.phase == ServerPhase.FINISHED.value:
+            return []
+        names = {member.name for member in status.members}
+        lines = [f"{name} joined" for name in sorted(names - self._names)]
+        lines += [f"{name} left" for name in sorted(self._names - names)]
+        self._names = names
+        if status.elapsed_s >= self._next_line_s:
+            interval_s = EARLY_INTERVAL_S if status.elapsed_s < EARLY_PERIOD_S else LATE_INTERVAL_S
+            self._next_line_s = status.elapsed_s + interval_s
+            lines.append(format_progress(status))
+        return lines
+
+
 async def log_progress(get_status: Callable[[], RunStatus]) -> None:
     """Log a line periodically while workers are training. Runs until it is cancelled."""
     interval_s = EARLY_INTERVAL_S

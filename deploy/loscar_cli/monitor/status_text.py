@@ -84,7 +84,12 @@ def format_member_cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
     return list(values.values())
 
 
-def format_summary(status: RunStatus) -> dict[str, str]:
+def format_summary(status: RunStatus) -> str:
+    """Format the lines that close a run's output."""
+    return "\n".join([f"Finished in {format_duration(max(0.0, status.elapsed_s))}.", *format_lost_progress(status)])
+
+
+def format_headline(status: RunStatus) -> dict[str, str]:
     """Format the values that are shown by default, by heading. Values that the run does not have yet are omitted."""
     summary = {
         "phase": f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase,

@@ -27,7 +27,7 @@ from loscar_cli.monitor.dashboard.history import (
     StatusHistory,
 )
 from loscar_cli.monitor.display import StatusDisplay
-from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS, format_notes, format_summary
+from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS, format_headline, format_notes
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
@@ -198,7 +198,7 @@ def test_pipe_gets_new_events_and_periodic_progress_lines(monkeypatch: pytest.Mo
 def test_total_step_rate_excludes_silent_and_draining_workers() -> None:
     member = replace(MEMBER, steps_per_second=12_000.0)
     status = status_at(1, member, replace(member, done=True), replace(member, last_seen_s=60.0))
-    assert format_summary(status)["total steps/s"] == "12,000"
+    assert format_headline(status)["total steps/s"] == "12,000"
 
 
 @pytest.mark.parametrize("verbose", [False, True])

@@ -23,9 +23,9 @@ from loscar_cli.monitor.status_text import (
     describe_departure,
     format_details,
     format_field,
+    format_headline,
     format_lost_progress,
     format_member_cells,
-    format_summary,
     mean_loss,
     upload_state,
 )
@@ -236,7 +236,7 @@ class StatusHistory:
 
     def _format_summary(self, rates: _Rates | None) -> dict[str, str]:
         """Format the summary, with the current traffic rate during the run and with the last loss after it."""
-        summary = format_summary(self._status)
+        summary = format_headline(self._status)
         if self._status.phase == "finished":
             if self._loss is not None:
                 summary["loss"] = format_field("loss", self._loss)
