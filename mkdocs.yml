@@ -114,7 +114,7 @@ nav:
       - Command line:
           - reference/cli/index.md
           - loscar server: reference/cli/server.md
-          - loscar worker: reference/cli/worker.md
+          - loscar join: reference/cli/join.md
           - loscar status: reference/cli/status.md
           - loscar fetch: reference/cli/fetch.md
           - loscar stop: reference/cli/stop.md

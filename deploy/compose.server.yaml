@@ -11,7 +11,7 @@ services:
         --advertise ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
         --credentials-dir /var/lib/loscar/checkpoints
       # Used by commands that run in this container, such as the health check.
-      LOSCAR_JOIN: "@/var/lib/loscar/checkpoints/join-url"
+      LOSCAR_JOIN: "@/var/lib/loscar/checkpoints/local-url"
     ports:
       - "${LOSCAR_PUBLISH:-50051}:50051"
 

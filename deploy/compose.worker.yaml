@@ -19,7 +19,7 @@ services:
       driver: ${LOSCAR_LOG_DRIVER:-local}
     stop_grace_period: 30s
     command: >-
-      worker
+      join
       --run-name ${LOSCAR_RUN_NAME:-loscar}
       --task ${LOSCAR_TASK:-digits}
       --partition ${LOSCAR_PARTITION:-iid}

@@ -27,7 +27,7 @@ x-worker: &worker
   depends_on:
     - server
   command: >-
-    worker
+    join
     --run-name ${LOSCAR_RUN_NAME:-loscar}
     --task ${LOSCAR_TASK:-digits}
     --partition ${LOSCAR_PARTITION:-iid}

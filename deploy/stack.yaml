@@ -30,7 +30,7 @@ x-worker: &worker
   <<: *contained
   image: ${LOSCAR_WORKER_IMAGE:-loscar-worker}
   command: >-
-    worker
+    join
     --run-name ${LOSCAR_RUN_NAME:-loscar}
     --task ${LOSCAR_TASK:-digits}
     --partition ${LOSCAR_PARTITION:-iid}

@@ -64,11 +64,11 @@ Add `eval "$(loscar --print-completion bash)"` to `~/.bashrc`. Completion is als
 | `loscar run` | Finishes the run, writes all output files and exits with 0 | Kills the server and the workers, and exits with 130 |
 | `loscar server`, SIGTERM | Pauses the run: writes a checkpoint and exits with 143. The workers wait for the next server | Exits with 130 |
 | `loscar server`, SIGINT | Pauses the run after 5 seconds | Finishes the run on all workers. A third SIGINT pauses the run instead |
-| `loscar worker` | Leaves the run after the current step and exits with 0. The run continues | Exits immediately with 130, or with 143 after SIGTERM |
+| `loscar join` | Leaves the run after the current step and exits with 0. The run continues | Exits immediately with 130, or with 143 after SIGTERM |
 | `loscar link` | Closes the link | |
 | Other commands | Exit immediately with 130 | |
 
-`run`, `server` and `worker` treat SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGPWR as a first SIGTERM, however
+`run`, `server` and `join` treat SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGPWR as a first SIGTERM, however
 often they arrive. Under `nohup`, SIGHUP is ignored.
 """  # noqa: E501
 

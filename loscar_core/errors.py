@@ -145,7 +145,7 @@ class RunMismatchError(ProtocolError):
     exit_code = 7
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "to join this server's run, check --server, and omit --run-name and any --checkpoint of another run. "
+        "to join this server's run, check the address, and omit --run-name and any --checkpoint of another run. "
         "Or start the server with the worker's --run-name"
     )
 
@@ -182,7 +182,7 @@ class MetadataMismatchError(ModelMismatchError):
 
     hint = (
         "give all workers the same value, or their equal weights would compute different functions. If the difference "
-        "is harmless, exclude the key with join(metadata={KEY: None}) or `loscar worker --metadata KEY=`"
+        "is harmless, exclude the key with join(metadata={KEY: None}) or `loscar join --metadata KEY=`"
     )
 
 

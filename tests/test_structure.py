@@ -159,7 +159,7 @@ except SystemExit as done:
     status, loaded = json.loads(text.splitlines()[-1])
     assert status == 0
     assert not set(loaded) & {*GRPC, *TORCH, "numpy", "safetensors", "uvloop", "asyncio", "rich", "msgspec", "aiohttp"}
-    for command in ["run", "server", "worker", "status", "evaluate", "link"]:
+    for command in ["run", "server", "join", "status", "evaluate", "link"]:
         assert f"\n  {command} " in text
 
 
@@ -210,7 +210,7 @@ asyncio.run(go())
     assert python(code, TORCH).startswith("127.0.0.1:")
 
 
-@pytest.mark.parametrize("command", ["worker", "run", "evaluate"])
+@pytest.mark.parametrize("command", ["join", "run", "evaluate"])
 def test_commands_report_missing_torch(command: str) -> None:
     arguments = [command, "nowhere"] if command == "evaluate" else [command, "--task", "digits"]
     code = f"""

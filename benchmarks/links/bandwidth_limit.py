@@ -39,7 +39,7 @@ def measure(case: str) -> dict[str, Any]:
             return subprocess.Popen(network.command(host, command), text=True, bufsize=1, **pipes)
 
         def status() -> Any:
-            return json.loads(start(0, *_bench.loscar(["status", "--server", address, "--json"])).communicate()[0])
+            return json.loads(start(0, *_bench.loscar(["status", address, "--json"])).communicate()[0])
 
         flags = ["--listen", address, "--insecure", "--min-workers", str(WORKERS), "--duration", "1h"]
         flags += ["--max-bandwidth", *limit] if is_server_limited else []

@@ -108,7 +108,7 @@ def train(address: str, layers: int, lora: bool) -> None:
         tokens = torch.randint(32000, (1, TOKENS))
         model(input_ids=tokens, labels=tokens).loss.backward()
 
-    tune_malloc_for_training()  # As in `loscar worker`. Memory that a step has freed counts as baseline.
+    tune_malloc_for_training()  # As in `loscar join`. Memory that a step has freed counts as baseline.
     step()
     monitor, started = PeakMemoryMonitor("self"), time.monotonic()
     for _ in range(BARE_STEPS):
@@ -250,7 +250,7 @@ def measure(options: argparse.Namespace, directory: Path) -> Trial:
         checksums = set(map(trial.read_json, trial.workers))
 
         model, began = directory / "model.safetensors", time.monotonic()
-        fetch = trial.start(_bench.loscar(["fetch", "--server", trial.address, "--output", str(model)]))
+        fetch = trial.start(_bench.loscar(["fetch", trial.address, "--output", str(model)]))
         monitor = PeakMemoryMonitor(fetch.pid, 0)
         assert fetch.wait() == 0
         trial.add_row("fetch", time.monotonic() - began, monitor.pop_peak(), model.stat().st_size)

@@ -37,7 +37,7 @@ EVENTS = "/var/lib/loscar/checkpoints/events.jsonl"
 PERCENTILES = (50, 95, 99)
 DISCONNECT_REASONS = ("stream-closed", "lease-expired")
 EVALUATE = (
-    "loscar fetch --server server:50051 --output /tmp/model.safetensors >&2 && "
+    "loscar fetch server:50051 --output /tmp/model.safetensors >&2 && "
     "loscar evaluate /tmp/model.safetensors --task digits --json"
 )
 
@@ -102,7 +102,7 @@ def load(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
         stack.wait_for_status(lambda s: True, "the server replies")
         with lossy(stack, case):
             done = stack.compose(
-                "run", "--rm", "-T", "--no-deps", "worker", "loadtest", "--server", "server:50051", "--json",
+                "run", "--rm", "-T", "--no-deps", "worker", "loadtest", "server:50051", "--json",
                 "--workers", str(SYNTHETIC_WORKERS), "--params", str(DIMENSION), "--density", str(DENSITY),
                 "--rounds", str(rounds), "--link", case.link,
             )  # fmt: skip

@@ -182,7 +182,7 @@ def train_baseline(
     in `outer`. With (1, 0), the workers continue from their plain average.
     """
     torch.set_num_threads(1)
-    tune_malloc_for_training()  # As in `loscar worker`.
+    tune_malloc_for_training()  # As in `loscar join`.
     task = Text(directory)
     task.configure(lr=lr, batch_size=batch)
     models = [task.make_model(0).to(task.device) for _ in range(workers)]

@@ -49,7 +49,7 @@ def measure(program: Program, inputs: Path) -> float | None:
         with socket.create_server(("127.0.0.1", 0)) as free:
             address = f"127.0.0.1:{free.getsockname()[1]}"
         start("server", ["server", "--listen", address, "--min-workers", "2", "--split-work"])
-        worker = ["worker", "--join", address, "--connect-timeout", f"{TIMEOUT_S}s", "--"]
+        worker = ["join", address, "--connect-timeout", f"{TIMEOUT_S}s", "--"]
         workers = {name: start(name, [*worker, *program.arguments(inputs, MODEL_SIZES)]) for name in "ab"}
         costs = []
         for name, process in workers.items():

@@ -56,7 +56,7 @@ def train(speeds: Sequence[float], seed: int, step_s: float = STEP_S, accumulati
                 address = f"127.0.0.1:{free.getsockname()[1]}"
             run = ["--min-workers", str(len(speeds)), "--split-work"]
             start(_bench.loscar(["server", "--listen", address, "--log-level", "warning", *run]))
-            prefix = _bench.loscar(["worker", "--join", address, "--log-level", "warning", "--"])
+            prefix = _bench.loscar(["join", address, "--log-level", "warning", "--"])
         script = _split_work_script.__file__
         started_s = time.monotonic()
         workers = [

@@ -24,7 +24,7 @@ server)
     # shellcheck disable=SC2086  # word splitting is intended
     exec loscar "$@" ${LOSCAR_METRICS:+--metrics "$LOSCAR_METRICS"} ${LOSCAR_SECURITY:-} ${LOSCAR_ARGS:-}
     ;;
-worker) shift ;;
+join) shift ;;
 *) exec loscar "$@" ;;
 esac
 
@@ -54,7 +54,7 @@ stop_requested=
 worker=
 trap 'stop_requested=1; [ -z "$worker" ] || kill -TERM "$worker" || true' TERM INT
 # shellcheck disable=SC2086
-loscar worker --name "$name" ${servers:+--server "$servers"} \
+loscar join --name "$name" ${servers:+"$servers"} \
     ${LOSCAR_WORKER_CHECKPOINT_DIR:+--checkpoint "$LOSCAR_WORKER_CHECKPOINT_DIR/$name.state"} \
     ${LOSCAR_MODEL_DIR:+--save-model "$LOSCAR_MODEL_DIR/$name.safetensors"} \
     ${LOSCAR_NUM_PARTITIONS:+--num-partitions "$LOSCAR_NUM_PARTITIONS"} \

@@ -16,7 +16,7 @@ sys.exit(sys.argv[1] not in [member["name"] for member in json.loads(sys.stdin.r
 
 case ${1:-} in
 server)
-    for url_file in /var/lib/loscar/checkpoints/join-url "${HOME:-/tmp}/.local/state/loscar/50051/join-url"; do
+    for url_file in /var/lib/loscar/checkpoints/local-url "${HOME:-/tmp}/.local/state/loscar/50051/local-url"; do
         if [ -z "${LOSCAR_JOIN:-}${LOSCAR_SECURITY:-}" ] && [ -f "$url_file" ]; then
             export LOSCAR_JOIN="@$url_file"
         fi
@@ -30,7 +30,7 @@ worker)
         exit
     fi
     for server in $(echo "${LOSCAR_SERVERS:-127.0.0.1:50051}" | tr ',;' '  '); do
-        is_member --server "$server" && exit 0
+        is_member "$server" && exit 0
     done
     exit 1
     ;;

@@ -50,4 +50,4 @@ ARG REVISION
 LABEL org.opencontainers.image.title="LOSCAR worker" org.opencontainers.image.version=0.1.0 \
     org.opencontainers.image.revision=$REVISION org.opencontainers.image.licenses=Apache-2.0
 ENTRYPOINT ["loscar-entry"]
-CMD ["worker", "--task", "digits"]
+CMD ["join", "--task", "digits"]

@@ -10,10 +10,12 @@ from difflib import get_close_matches
 from typing import Any, NoReturn
 
 from loscar_cli.commands import COMMAND_GROUPS, Command
+from loscar_cli.options import read_config_file, to_arguments
 
 _MIN_SIMILARITY = 0.75
 _COMMON_GUESSES = {"--port": "--listen", "--host": "--listen", "--workers": "--min-workers", "--steps": "--max-steps"}
 """Maps option names that users know from other programs to the corresponding option."""
+_COMMAND_GUESSES = {"worker": "join", "train": "launch", "start": "launch"}
 
 _MAIN_HELP = """\
 {description}
@@ -24,7 +26,7 @@ usage: loscar COMMAND [OPTIONS]
 
 example:
   loscar server --listen 0.0.0.0:50051 --min-workers 2 --duration 1h
-  loscar worker --join loscar://... -- python train.py
+  loscar join loscar://... -- python train.py
 
 See also `loscar COMMAND --help`, --version and --print-completion SHELL.
 """
@@ -57,7 +59,8 @@ class _Parser(ArgumentParser):
             return
         if action.option_strings:
             self.error(f"{action.option_strings[-1]} must be one of {', '.join(action.choices)}, got {value!r}")
-        self.error(f"unknown command {value!r}{_did_you_mean(get_close_matches(value, list(action.choices), 1))}")
+        suggestions = get_close_matches(_COMMAND_GUESSES.get(value, value), list(action.choices), 1)
+        self.error(f"unknown command {value!r}{_did_you_mean(suggestions)}")
 
 
 class MainParser(_Parser):
@@ -108,7 +111,23 @@ class CommandParser(_Parser):
         return formatter.format_help()
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        parsed, unknown = super().parse_known_args(args, namespace)
+        """Parse `args`, with defaults from the file of `--config`. The words after `--` are the training command."""
+        positionals = {action.dest for action in self._actions if not action.option_strings}
+        command = []
+        if "command" in positionals and "--" in args:
+            # argparse would assign some of these words to JOIN_URL, and some of its versions remove a second `--`.
+            separator = args.index("--")
+            command = args[separator + 1 :]
+            args = args[:separator]
+        settings = read_config_file(args)
+        if "server" in positionals and "server" in settings:
+            self.set_defaults(server=settings.pop("server"))
+        parsed, unknown = super().parse_known_args([*to_arguments(settings), *args], namespace)
+        if "command" in positionals:
+            if parsed.command and not command:
+                self.error(f"put `--` before the training command, as in `{self.prog} ... -- python train.py`")
+            unknown = [*parsed.command, *unknown]
+            parsed.command = command
         if unknown:
             options = [word.partition("=")[0] for word in unknown if word.startswith("-")]
             suggestions = [match for option in options for match in self._similar_options(option)]

@@ -22,7 +22,6 @@ from loscar_cli.commands import COMMAND_GROUPS, LAB_COMMANDS, UNIX_COMMANDS
 from loscar_cli.completion import PrintCompletion
 from loscar_cli.help import CommandParser, MainParser
 from loscar_cli.interrupts import exit_on_interrupt
-from loscar_cli.options import expand_config_file
 from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_proto.system import require_unix
@@ -67,7 +66,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     argv = list(sys.argv[1:] if arguments is None else arguments)
     try:
         with exit_on_interrupt():
-            argv = expand_config_file(argv)
             args = build_parser(argv[0] if argv else "").parse_args(argv)
         log_format.configure(args.log_level, getattr(args, "log_format", "text") or log_format.default_format())
         if argv and argv[0] in UNIX_COMMANDS:

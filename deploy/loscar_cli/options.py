@@ -251,22 +251,19 @@ SERVER_ONLY_OPTIONS = ("shard", "steps", "split_work")
 TASK_OPTIONS = ("task", "data_dir", "lr", "partition")
 
 
-def expand_config_file(arguments: Sequence[str]) -> list[str]:
-    """Replace `--config FILE` by the file's options, placed first so that the command line overrides them.
+def read_config_file(arguments: Sequence[str]) -> dict[str, Any]:
+    """Return the settings in the file that `--config` names in `arguments`, or no settings without that option.
 
     Raises:
         ConfigError: If the file cannot be read or is not valid TOML.
     """
     finder = ArgumentParser(add_help=False, allow_abbrev=False)
     finder.add_argument("--config", type=Path, nargs="?")  # The command's parser reports a missing value.
-    parsed, rest = finder.parse_known_args(arguments)
-    if parsed.config is None or not rest:
-        return list(arguments)
+    path = finder.parse_known_args(arguments)[0].config
     try:
-        settings = tomllib.loads(read_user_text(parsed.config))
+        return {} if path is None else tomllib.loads(read_user_text(path))
     except (OSError, ValueError) as error:
-        raise ConfigError(f"--config {parsed.config}: {getattr(error, 'strerror', None) or error}") from None
-    return [rest[0], *to_arguments(settings), *rest[1:]]
+        raise ConfigError(f"--config {path}: {getattr(error, 'strerror', None) or error}") from None
 
 
 def add_run_config(parser: ArgumentParser, *exclude: str) -> None:
@@ -297,10 +294,8 @@ def add_task_options(parser: ArgumentParser, *, per_worker: bool = False) -> Non
 
 
 def add_client_security(parser: ArgumentParser) -> None:
-    """Declare the join URL, token and TLS options of a client."""
-    group = parser.add_argument_group("security")
-    text = "the server's join URL or @FILE; replaces address, token and certificate (default: LOSCAR_JOIN)"
-    group.add_argument("--join", dest="server", metavar="JOIN_URL", help=text)
+    """Declare the token and TLS options of a client."""
+    group = parser.add_argument_group("security without a join URL")
     text = "file with the run's token (default: the token in LOSCAR_TOKEN)"
     group.add_argument("--token-file", metavar="FILE", type=Path, help=text)
     text = "CA certificate of the server, or `system` for the CAs that this machine trusts; enables TLS"
@@ -322,10 +317,15 @@ def add_server_security(parser: ArgumentParser) -> None:
 
 
 def add_server_address(parser: ArgumentParser) -> None:
-    """Declare `--server` in the syntax that workers accept, including shards."""
-    from loscar._runner.config import WorkerOptions
+    """Declare the positional argument that names the server, in the syntax of `parse_servers`."""
+    text = "join URL, @FILE or HOST:PORT (default: LOSCAR_JOIN, else the run launched in this directory)"
+    parser.add_argument("server", nargs="?", metavar="JOIN_URL", help=text)
 
-    add_dataclass_options(parser, WorkerOptions, "server")
+
+def add_training_command(parser: ArgumentParser) -> None:
+    """Declare `-- COMMAND`. `CommandParser` stores all words after `--` in `command`, without interpreting them."""
+    text = "training command; the model that its PyTorch optimizer trains joins the run"
+    parser.add_argument("command", nargs="*", default=[], metavar="-- COMMAND", help=text)
 
 
 def add_json_option(parser: ArgumentParser, text: str = "print the result as JSON") -> None:

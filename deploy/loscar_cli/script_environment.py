@@ -1,4 +1,4 @@
-"""Reports early if the Python process of `loscar worker -- COMMAND` cannot join because of its environment.
+"""Reports early if the Python process of `loscar join -- COMMAND` cannot join because of its environment.
 
 A process joins through a start-up hook, `loscar._attach.startup.sitecustomize`. If the hook runs but cannot import
 LOSCAR, it prints an install command and exits. If it does not run at all, only the parent process can notice that.

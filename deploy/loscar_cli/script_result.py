@@ -1,4 +1,4 @@
-"""Tells the user of `loscar worker -- COMMAND` where the run's final model is, after the command has ended."""
+"""Tells the user of `loscar join -- COMMAND` where the run's final model is, after the command has ended."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Ray job that runs `loscar server` on this node, and `loscar worker -- COMMAND` in one Ray task per worker.
+"""A Ray job that runs `loscar server` on this node, and `loscar join -- COMMAND` in one Ray task per worker.
 
     ray job submit --working-dir . -- python job.py --workers 4 --gpus 1 --output /data/model.safetensors \\
         --server-args="--duration 1h" -- python train.py
@@ -44,7 +44,7 @@ def start_loscar(arguments: list[str], join_url: str = "", **streams: Any) -> su
 
 @ray.remote(max_retries=0)
 def run_worker(arguments: list[str], join_url: str) -> str | None:
-    """Run `loscar worker`. Return its exit status and the end of its error output if it fails, and otherwise None."""
+    """Run `loscar join`. Return its exit status and the end of its error output if it fails, and otherwise None."""
     last_lines: deque[str] = deque(maxlen=20)
 
     def copy_errors() -> None:
@@ -52,7 +52,7 @@ def run_worker(arguments: list[str], join_url: str) -> str | None:
             sys.stderr.write(line)
             last_lines.append(line)
 
-    with start_loscar(["worker", *arguments], join_url, stderr=subprocess.PIPE) as worker:
+    with start_loscar(["join", *arguments], join_url, stderr=subprocess.PIPE) as worker:
         # A process that the script leaves behind keeps the pipe open until the watchdog ends it.
         copier = threading.Thread(target=copy_errors, daemon=True)
         copier.start()
@@ -118,7 +118,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--gpus", type=float, default=0.0, help="GPUs per worker (default: 0)")
     parser.add_argument("--placement-timeout", type=float, default=60.0, help="seconds to wait for them (default: 60)")
     parser.add_argument("--server-args", type=shlex.split, default=[], help="further options of `loscar server`")
-    parser.add_argument("--worker-args", type=shlex.split, default=[], help="further options of `loscar worker`")
+    parser.add_argument("--worker-args", type=shlex.split, default=[], help="further options of `loscar join`")
     args = parser.parse_args()
     if args.workers < 1:
         parser.error(f"--workers must be at least 1, got {args.workers}")
@@ -141,7 +141,7 @@ def main() -> None:
             if not announcement:
                 sys.exit(f"the server did not start: it exited with status {server.wait()}")
             join_url = json.loads(announcement)["join"]
-            print(f"to watch or stop the run, use --join @{credentials}/join-url on {host}", flush=True)
+            print(f"to watch or stop the run, use @{credentials}/local-url on {host}", flush=True)
             train(args, group, server, join_url)
             with start_loscar(["fetch", "--output", str(args.output.resolve())], join_url) as fetch:
                 sys.exit(fetch.wait())

@@ -48,5 +48,5 @@ setup: |
 run: |
   export PATH=~/loscar-env/bin:$PATH
   export LOSCAR_WORKER_CHECKPOINT_DIR="/bucket/$LOSCAR_RUN_NAME" LOSCAR_MODEL_DIR="/bucket/$LOSCAR_RUN_NAME"
-  sh deploy/docker/entry.sh worker --run-name "$LOSCAR_RUN_NAME" --task "$LOSCAR_TASK" \
+  sh deploy/docker/entry.sh join --run-name "$LOSCAR_RUN_NAME" --task "$LOSCAR_TASK" \
     --connect-timeout 10m --checkpoint-every "$LOSCAR_WORKER_CHECKPOINT_EVERY"

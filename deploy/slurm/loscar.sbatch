@@ -147,7 +147,7 @@ while [ -z "$stop_signal" ]; do
         continue
     fi
     # shellcheck disable=SC2086
-    python3 -c "$block_signals" "$program" worker --server "$address" --run-name "$run" --name "$name" \
+    python3 -c "$block_signals" "$program" join "$address" --run-name "$run" --name "$name" \
         --task "${LOSCAR_TASK:-digits}" --threads "${SLURM_CPUS_PER_TASK:-1}" --connect-timeout 1m --server-timeout 2m \
         --checkpoint "$run_dir/states/$name.state" --save-model "$run_dir/models/$name.safetensors" \
         --token-file "$run_dir/token" ${LOSCAR_WORKER_SECURITY---insecure} ${LOSCAR_WORKER_ARGS:-} &

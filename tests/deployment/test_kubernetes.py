@@ -334,7 +334,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
 
 def test_entry_point_idles_only_after_a_finished_run(tmp_path: Path, processes: Processes) -> None:
     environment = {"PATH": programs(tmp_path / "bin", 'exit "$STATUS"'), "LOSCAR_IDLE_WHEN_FINISHED": "yes"}
-    command = [str(tmp_path / "bin" / "loscar-entry"), "worker"]
+    command = [str(tmp_path / "bin" / "loscar-entry"), "join"]
     assert processes._start(Process, command, None, environment | {"STATUS": "3"}).wait() == 3
     finished = processes._start(Process, command, None, environment | {"STATUS": "0"})
 
@@ -423,7 +423,7 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     worker.wait_for_output("connected again")
     assert "resuming run" in server.err
     # kubectl exec loscar-server-0 -- loscar stop --token-file /etc/loscar/token
-    stop = processes.loscar("stop", "--server", address, "--token-file", str(tmp_path / "node" / "etc" / "token"))
+    stop = processes.loscar("stop", address, "--token-file", str(tmp_path / "node" / "etc" / "token"))
     assert stop.wait() == 0, stop.err
     assert worker.wait() == 0, worker.err
     assert server.wait() == 0, server.err

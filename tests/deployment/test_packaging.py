@@ -272,9 +272,7 @@ def test_server_runs_from_the_wheel_without_extras(minimal_env: Path, tmp_path: 
         try:
             assert server.stdout is not None
             server_info = json.loads(server.stdout.readline())
-            status = json.loads(
-                run(minimal_env / "loscar", "status", "--join", server_info["join"], "--json", cwd=tmp_path)
-            )
+            status = json.loads(run(minimal_env / "loscar", "status", server_info["join"], "--json", cwd=tmp_path))
             assert status["run_id"] == server_info["run_id"]
         finally:
             server.kill()

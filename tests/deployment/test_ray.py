@@ -164,9 +164,9 @@ def test_server_requires_the_join_url_and_ends_with_a_killed_job(
     command_lines = [" ".join(process.cmdline()) for process in job.started_processes()]
     assert sum(line == "sleep 600" for line in command_lines) == 2
     assert not any("loscar://" in line for line in command_lines)
-    [url_file] = re.findall(r"--join @(\S+)", job.process.out)
-    status = processes.loscar("status", "--json", "--join", f"@{url_file}")
-    forged = processes.loscar("status", "--join", Path(url_file).read_text().strip()[:-22] + 22 * "A")
+    [url_file] = re.findall(r"use @(\S+)", job.process.out)
+    status = processes.loscar("status", "--json", f"@{url_file}")
+    forged = processes.loscar("status", Path(url_file).read_text().strip()[:-22] + 22 * "A")
     assert (status.wait(), forged.wait()) == (0, 11)
     assert {member["name"] for member in json.loads(status.out)["members"]} == {"worker-0", "worker-1"}
     job.process.signal(signal.SIGKILL)

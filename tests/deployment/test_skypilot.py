@@ -145,7 +145,7 @@ def test_preempted_worker_resumes_from_the_bucket(tmp_path: Path, processes: Pro
     cloud = Cloud(tmp_path, processes)
     address = free_address()
     checkpoints = tmp_path / "checkpoints"
-    join_url = f"@{checkpoints / 'join-url'}"
+    join_url = f"@{checkpoints / 'local-url'}"
     options = ["--run-name", "mine", "--advertise", "127.0.0.1", "--checkpoint-dir", str(checkpoints), "--resume"]
     options += ["--start-delay", "0s", "--linger", "1h"]
     server = processes.server(*options, listen=address)
@@ -176,7 +176,7 @@ def test_preempted_worker_resumes_from_the_bucket(tmp_path: Path, processes: Pro
     server = processes.server(*options, listen=address)
     with cloud.machine(join_url) as script:
         script.wait_for_output("spot-1 resumes from")
-        assert processes.loscar("stop", "--join", join_url).wait() == 0
+        assert processes.loscar("stop", join_url).wait() == 0
         assert script.wait() == 0, script.err
         wait_until(lambda: read_end_marker(cloud.objects / "spot-1.safetensors"), "the final model is uploaded")
 

@@ -133,7 +133,7 @@ def test_the_command_line_with_the_example_settings_is_accepted(name: str) -> No
         options.parse_seconds("--linger", args.linger)
         assert (args.resume, args.insecure, args.run_name) == (True, False, "example")
     else:
-        assert (words[0], args.name, args.run_name) == ("worker", "w0", "example")
+        assert (words[0], args.name, args.run_name) == ("join", "w0", "example")
         assert args.checkpoint is not None
 
 
@@ -228,7 +228,7 @@ def test_units_train_with_tls_and_survive_sigterm(tmp_path: Path, processes: Pro
     server = processes.loscar(*server.arguments[3:])
     restarted.wait_for_output("connected again")
     assert "resuming run" in server.err
-    flags = ["--server", listen, "--token-file", str(credentials / "token"), "--tls-ca", str(credentials / "ca.pem")]
+    flags = [listen, "--token-file", str(credentials / "token"), "--tls-ca", str(credentials / "ca.pem")]
     stop = processes.loscar("stop", *flags)
     assert stop.wait() == 0, stop.err
     assert restarted.wait() == 0, restarted.err

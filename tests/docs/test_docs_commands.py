@@ -63,7 +63,7 @@ SAVED = (
     "--checkpoint-dir checkpoints --checkpoint-every 30s"
 )
 SOON = {"--checkpoint-every 30s": "--checkpoint-every 1s"}
-TRAIN = "loscar worker --server 127.0.0.1:50051 --task digits --name {} --checkpoint {}.state --checkpoint-every 30s"
+TRAIN = "loscar join 127.0.0.1:50051 --task digits --name {} --checkpoint {}.state --checkpoint-every 30s"
 SHORT = "--duration 3s --workers 2"
 
 SAVED_FILES = {"spirals.py": "class Spirals", "elastic.py": "class Elastic"}
@@ -79,8 +79,8 @@ SCENARIOS = {
             says="To join from another machine",
             stop=signal.SIGTERM,
         ),
-        Step("loscar worker -- python train.py", behind=True),
-        Step("loscar worker -- python train.py"),
+        Step("loscar join -- python train.py", behind=True),
+        Step("loscar join -- python train.py"),
         Step("loscar doctor"),
         Step("loscar fetch --output fetched.safetensors"),
     ),
@@ -158,7 +158,7 @@ def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
             process = processes.shell(command_of(step, port), folder, LOSCAR_JOIN=join_url)
             if step.says or step.behind:
                 process.wait_for_output(step.says)
-                join_url = "".join(re.findall(r"--join (\S+)", process.out)) or join_url
+                join_url = "".join(re.findall(r"loscar join (loscar://\S+)", process.out)) or join_url
                 background.append((step, process))
             else:
                 finish(step, process)

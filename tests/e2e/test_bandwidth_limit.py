@@ -89,7 +89,7 @@ def test_limit_of_the_server_applies_to_fetch(processes: Processes) -> None:
 
 def test_command_line_passes_the_limit_to_a_task(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
-    arguments = ("worker", "--server", server.address, "--task", "tiny_task:Tiny", "--max-bandwidth")
+    arguments = ("join", server.address, "--task", "tiny_task:Tiny", "--max-bandwidth")
     invalid = processes.loscar(*arguments, "5", cwd=HARNESS)
     assert invalid.wait() == ConfigError.exit_code
     assert "--max-bandwidth: a bandwidth limit must be a rate such as 20mbit" in invalid.err

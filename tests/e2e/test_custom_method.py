@@ -14,7 +14,7 @@ def test_a_worker_loads_the_method_that_the_server_names(
 ) -> None:
     monkeypatch.chdir(HARNESS)
     server = processes.server("--method", "tiny_method:Still", "--min-workers", "1", "--rounds", "3", "--linger", "0s")
-    join = ["worker", "--server", server.address, "--task", "digits"]
+    join = ["join", server.address, "--task", "digits"]
     without = processes.loscar(*join, cwd=tmp_path)
     assert without.wait() == 3
     assert "method tiny_method:Still cannot be loaded: ModuleNotFoundError" in without.err

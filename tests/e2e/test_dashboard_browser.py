@@ -23,7 +23,7 @@ axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip i
 
 TOKEN = "open-sesame"
 RUN = ["--local-steps", "3", "--density", "0.5", "--seed", "5", *token_flags(TOKEN), "--dashboard", "127.0.0.1:0"]
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", *token_flags(TOKEN)]
+WORKER = ["join", "--task", "tiny_task:Tiny", "--step-time", "2ms", *token_flags(TOKEN)]
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 BROWSER_FLAGS = [
     *("--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"),
@@ -45,7 +45,7 @@ class DashboardRun:
     processes: Processes
 
     def join(self, name: str) -> Any:
-        return self.processes.loscar(*WORKER, "--server", self.server.address, "--name", name, cwd=HARNESS)
+        return self.processes.loscar(*WORKER, self.server.address, "--name", name, cwd=HARNESS)
 
 
 @dataclass
@@ -159,7 +159,7 @@ def test_page_warns_about_lost_progress(processes: Processes, open_url: OpenUrl)
     warning = page.locator("#lost-progress")
     assert warning.is_hidden()
     workers[1].signal(signal.SIGSTOP)  # The final round cannot finish before the worker is killed.
-    assert processes.loscar("stop", "--server", server.address, *token_flags(TOKEN)).wait() == 0
+    assert processes.loscar("stop", server.address, *token_flags(TOKEN)).wait() == 0
     workers[1].signal(signal.SIGKILL)
     playwright.expect(warning).to_contain_text("the final model lacks progress of worker w1")
     playwright.expect(warning).to_be_in_viewport()
@@ -221,9 +221,9 @@ def test_page_shows_the_join_command_and_then_the_fetch_command(
     server, url = serve(processes, "--min-workers", "1", "--duration", "5s")
     page = open_url(f"{url}#token={TOKEN}", "phone")
     help_text = page.locator("#connection-help")
-    options = f"--server {server.address} --token-file token"
-    playwright.expect(help_text).to_contain_text(f"Add a worker with loscar worker {options} -- python train.py")
-    processes.loscar(*WORKER, "--server", server.address, cwd=HARNESS)
+    options = f"{server.address} --token-file token"
+    playwright.expect(help_text).to_contain_text(f"Add a worker with loscar join {options} -- python train.py")
+    processes.loscar(*WORKER, server.address, cwd=HARNESS)
     playwright.expect(help_text).to_contain_text(
         f"The run has finished. Download its model with loscar fetch {options}"
     )

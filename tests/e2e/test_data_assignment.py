@@ -94,7 +94,7 @@ def test_every_sample_is_trained_despite_failures(kind: str, processes: Processe
 
     goal = status_of(server.address).epochs + 2
     wait_until(lambda: status_of(server.address).epochs > goal, "two more epochs")
-    assert processes.loscar("stop", "--server", server.address).wait() == 0
+    assert processes.loscar("stop", server.address).wait() == 0
     assert [machine.wait() for machine in (slow, fast, late)] == [0, 0, 0], slow.err + fast.err + late.err
     counts, known = trained(), recorded_sample_counts(max(saved.glob("state*")))
     assert known.total() > 2 * LENGTH

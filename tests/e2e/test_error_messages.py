@@ -68,7 +68,7 @@ def test_closed_port_is_reported(processes: Processes) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
-        message = error_cause(processes.loscar("status", "--server", address), 4)
+        message = error_cause(processes.loscar("status", address), 4)
     assert message == f"{address}: nothing listens there (Connection refused)"
 
 
@@ -77,7 +77,7 @@ def test_port_of_another_program_is_reported(processes: Processes, tmp_path: Pat
     page.wait_for_output("Serving HTTP on")
     address = "127.0.0.1:" + page.out.partition("port ")[2].split()[0]
     for command in ("status", "doctor"):
-        process = processes.loscar(command, "--server", address)
+        process = processes.loscar(command, address)
         assert process.wait() == 4
         assert f"{address}: the program on this port does not speak gRPC: is it another program's port?" in (
             process.out + process.err
@@ -115,7 +115,7 @@ def test_grpc_errors_are_explained(details: str, message: str) -> None:
 
 def test_url_is_rejected_as_an_address() -> None:
     with pytest.raises(ConfigError, match=r"expected HOST:PORT without http://\n"):
-        parse_address("http://server:50051", "--server")
+        parse_address("http://server:50051", "server")
 
 
 def test_certificate_that_is_not_yet_valid_suggests_checking_the_clock(processes: Processes, tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_certificate_that_is_not_yet_valid_suggests_checking_the_clock(processes
     make_certificates(tmp_path, ["127.0.0.1"], starts_in_days=2)
     pair = ["--tls-cert", str(tmp_path / "server.pem"), "--tls-key", str(tmp_path / "server-key.pem")]
     server = processes.server(*pair)
-    status = processes.loscar("status", "--server", server.address, "--tls-ca", str(tmp_path / "ca.pem"))
+    status = processes.loscar("status", server.address, "--tls-ca", str(tmp_path / "ca.pem"))
     message = error_cause(status, 11)
     assert message.startswith("the server's certificate is not valid yet: is this machine's clock right? ("), message
     with pytest.raises(AuthenticationError, match="is this machine's clock right"):
@@ -255,7 +255,7 @@ sys.exit(main())
         ("torch", "run --task tiny_task:Tiny"),
         ("torch", "simulate --task tiny_task:Tiny"),
         ("uvloop", "server --listen 127.0.0.1:0"),
-        ("torch", "worker --task digits --server 127.0.0.1:1 --connect-timeout 1s"),
+        ("torch", "join --task digits 127.0.0.1:1 --connect-timeout 1s"),
     ],
 )
 def test_ctrl_c_during_a_lazy_import_is_not_lost(

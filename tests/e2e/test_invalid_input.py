@@ -127,7 +127,7 @@ BASE_ARGUMENTS = {
     "plan": ["--params", "1M", "--step-time", "1"],
     "compare": ["--task", "tiny_task:Tiny"],
     "server": [],
-    "worker": ["--task", "tiny_task:Tiny", "--server", UNUSED_ADDRESS],
+    "join": ["--task", "tiny_task:Tiny", UNUSED_ADDRESS],
     "loadtest": [],
     "invite": [],
 }
@@ -215,9 +215,6 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--server here", "server 'here': expected HOST:PORT"),
-        ("--server=", "--server is empty: give a value or omit the option"),
-        ("--server 127.0.0.1:1;", "server '': expected HOST:PORT"),
         ("--partition by-size", "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'by-size'"),
         (
             "--partition dirichlet:-1",
@@ -252,13 +249,21 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
 def test_invalid_worker_option_is_rejected(run_failing: RunFailing, tmp_path: Path, options: str, message: str) -> None:
     (tmp_path / "file").write_text("no certificate, no state")
     (tmp_path / "accented").write_text("é", encoding="utf-8")
-    arguments = ["--server", UNUSED_ADDRESS, "--task", "tiny_task:Tiny", *options.replace("DIR", str(tmp_path)).split()]
-    assert message.replace("DIR", str(tmp_path)) in run_failing(3, "worker", *arguments)
+    arguments = [UNUSED_ADDRESS, "--task", "tiny_task:Tiny", *options.replace("DIR", str(tmp_path)).split()]
+    assert message.replace("DIR", str(tmp_path)) in run_failing(3, "join", *arguments)
+
+
+@pytest.mark.parametrize(
+    ("address", "message"),
+    [("here", "server 'here': expected HOST:PORT"), ("127.0.0.1:1;", "server '': expected HOST:PORT"), ("", "empty")],
+)
+def test_invalid_server_address_is_rejected(run_failing: RunFailing, address: str, message: str) -> None:
+    assert message in run_failing(3, "join", address, "--task", "tiny_task:Tiny")
 
 
 @pytest.mark.parametrize(
     "command",
-    ["worker", "simulate --json", "doctor --json", "run --json", "compare --json", "compare --json --simulate"],
+    ["join", "simulate --json", "doctor --json", "run --json", "compare --json", "compare --json --simulate"],
 )
 @pytest.mark.parametrize(
     ("task", "message"),
@@ -296,7 +301,7 @@ def test_unloadable_task_is_rejected(
 def test_missing_dataset_error_says_where_to_put_it(
     run_failing: RunFailing, tmp_path: Path, task: str, message: str
 ) -> None:
-    for command in (["worker", "--server", UNUSED_ADDRESS], ["simulate", "--json"]):
+    for command in (["join", UNUSED_ADDRESS], ["simulate", "--json"]):
         assert message.replace("DIR", str(tmp_path)) in run_failing(9, *command, "--task", task, "--data-dir", tmp_path)
 
 
@@ -332,7 +337,7 @@ def test_evaluate_rejects_a_missing_or_invalid_model(run_failing: RunFailing, tm
 def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing, tmp_path: Path) -> None:
     assert "port 0 cannot be connected to" in run_failing(3, "link", "--to", "127.0.0.1:0")
     assert "unknown item 'sloth'" in run_failing(3, "link", "sloth", "--to", UNUSED_ADDRESS)
-    assert "--server 'x': expected HOST:PORT" in run_failing(3, "status", "--json", "--server", "x")
+    assert "server 'x': expected HOST:PORT" in run_failing(3, "status", "--json", "x")
     assert not list(tmp_path.iterdir())
     tiny = ["simulate", "--json", "--task", "tiny_task:Tiny"]
     assert "churn must be in [0, 1], got 2" in run_failing(3, *tiny, "--churn", "2")
@@ -343,7 +348,7 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
     [
         ("torch", "simulate", "worker"),
         ("prometheus-client", "server --metrics 127.0.0.1:0", "metrics"),
-        ("prometheus-client", "worker --task digits --metrics 127.0.0.1:0", "metrics"),
+        ("prometheus-client", "join --task digits --metrics 127.0.0.1:0", "metrics"),
         ("tensorboard", "run --report-to tensorboard", "tensorboard"),
         ("wandb", "status --watch --report-to wandb", "wandb"),
     ],
@@ -376,7 +381,7 @@ def test_port_in_use_is_reported(run_failing: RunFailing) -> None:
 
 
 def worker(server: Server, *options: str, task: str = "tiny_task:Tiny") -> list[str]:
-    return ["worker", "--server", server.address, "--task", task, "--connect-timeout", "20s", *options]
+    return ["join", server.address, "--task", task, "--connect-timeout", "20s", *options]
 
 
 def test_mismatched_worker_is_rejected(
@@ -419,7 +424,7 @@ def test_mismatched_certificates_are_rejected(run_failing: RunFailing, processes
     secure, plain = processes.server(*flags, wait=False), processes.server()
     secure.wait_listening()
     elsewhere = secure.address.replace("127.0.0.1", "localhost")
-    untrusted = run_failing(11, *worker(secure, "--server", elsewhere, "--tls-ca", str(other / "ca.pem")))
+    untrusted = run_failing(11, "join", elsewhere, "--task", "tiny_task:Tiny", "--tls-ca", str(other / "ca.pem"))
     assert untrusted.startswith(
         "the server's certificate is not trusted by --tls-ca or the join URL (CERTIFICATE_VERIFY"
     )
@@ -438,7 +443,7 @@ def test_mismatched_certificates_are_rejected(run_failing: RunFailing, processes
 def test_unwritable_standard_output_gives_no_traceback(processes: Processes) -> None:
     """Standard output is closed from the start, is full, or is closed by its reader."""
     server = processes.server()
-    command = [sys.executable, "-m", "loscar_cli", "status", "--server", server.address]
+    command = [sys.executable, "-m", "loscar_cli", "status", server.address]
 
     def status(redirection: str, *options: str) -> tuple[int, str]:
         shell = ["sh", "-c", f'exec "$@" {redirection}', "sh", *command, *options]

@@ -48,7 +48,7 @@ FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker
 def join_commands(server: Process) -> tuple[str, str]:
     """Return the shell command and the Python call that the server prints for joining."""
     server.wait_for_output("To create or revoke join URLs")
-    match = re.search(r"^(loscar worker .*)\n.*\n(loscar\.join\(.*\))$", server.out, re.MULTILINE)
+    match = re.search(r"^(loscar join .*)\n.*\n(loscar\.join\(.*\))$", server.out, re.MULTILINE)
     assert match is not None, server.out
     return match[1], match[2]
 
@@ -57,7 +57,7 @@ def get_status(join_url: str) -> Any:
     """Return the server's status, as `loscar status` does."""
 
     async def call() -> Any:
-        client = AdminClient(parse_server(join_url, "--join"), ClientSecurity())
+        client = AdminClient(parse_server(join_url, "server"), ClientSecurity())
         try:
             return await client.status()
         finally:
@@ -100,7 +100,7 @@ def test_invite_waits_for_the_server_to_start(processes: Processes, tmp_path: Pa
     invitation.wait_for_output("waiting for a server to start")
     processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
     assert invitation.wait() == 0, invitation.err
-    assert "loscar worker --join loscar://127.0.0.1:" in invitation.out
+    assert "loscar join loscar://127.0.0.1:" in invitation.out
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_join_urls_and_revocations_survive_a_server_restart(
     server = processes.server(*flags, listen=listen)
     assert main(["invite", checkpoint_dir, "--expires", "7d"]) == 3, "an expiring URL needs its own name"
     owner_url = json.loads(server.out)["join"]
-    assert f"\nloscar worker --join {owner_url} -- python train.py\n" in invite()
+    assert f"\nloscar join {owner_url} -- python train.py\n" in invite()
     anna = json.loads(invite("--name", "anna", "--expires", "7d", "--json"))["join"]
     revoked = loscar.join(anna, torch.nn.Linear(3, 2), name="a")
     session = loscar.join(owner_url, torch.nn.Linear(3, 2), name="b")
@@ -139,7 +139,7 @@ def test_join_urls_and_revocations_survive_a_server_restart(
         "the other worker keeps training",
     )
     assert session.status.reconnects == 0
-    monkeypatch.setenv("LOSCAR_JOIN", f"@{checkpoint_dir}/join-url")
+    monkeypatch.setenv("LOSCAR_JOIN", f"@{checkpoint_dir}/local-url")
     for command in (["status"], ["fetch", "--output", str(tmp_path / "model.safetensors")], ["stop"]):
         assert main(command) == 0
     session.finish()
@@ -163,9 +163,9 @@ def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Pr
         assert [(member.join_url_name, member.address) for member in get_status(anna).members] == [
             ("anna", "127.0.0.1")
         ]
-        assert main(["fetch", "--join", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
+        assert main(["fetch", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
         server.wait_for_output("a client (join URL anna, address 127.0.0.1) fetches the model")
-        assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
+        assert main(["stop", anna]) == StopDeniedError.exit_code
         server.wait_for_output("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
@@ -174,7 +174,7 @@ def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Pr
             "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
         )
         assert not get_status(anna).stop_reason
-        assert main(["stop", "--join", admin]) == 0
+        assert main(["stop", admin]) == 0
         server.wait_for_output("a client (join URL admin, address 127.0.0.1) asked to stop the run")
         assert session.finish()
 
@@ -379,7 +379,7 @@ def test_doctor_diagnoses_invalid_join_urls(
     plain = processes.server()
 
     def diagnose(join_url: str) -> str:
-        main(["doctor", "--join", join_url])
+        main(["doctor", join_url])
         text = capsys.readouterr().out
         assert JoinUrl.parse(good).token not in text
         return next(line for line in text.splitlines() if " server: " in line)

@@ -30,7 +30,7 @@ def test_both_workers_save_the_same_model(name: str, processes: Processes, tmp_p
     for worker in ("first", "second"):
         (tmp_path / worker).mkdir()
         command, join = [str(script), str(tmp_path / worker)], {"LOSCAR_JOIN": server.address}
-        attached = ("-m", "loscar_cli", "worker", "--connect-timeout", "200s", "--", sys.executable)
+        attached = ("-m", "loscar_cli", "join", "--connect-timeout", "200s", "--", sys.executable)
         started.append(processes.python(*(() if joins_itself else attached), *command, cwd=tmp_path / worker, **join))
     assert [worker.wait(WAIT_S) for worker in started] == [0, 0], started[0].err + started[1].err
     first, second = (re.findall("^saved .*", worker.out, re.MULTILINE) for worker in started)
@@ -39,9 +39,7 @@ def test_both_workers_save_the_same_model(name: str, processes: Processes, tmp_p
     saved = tmp_path / "first" / ("model" if name.startswith("se") else "")
     if any((saved / config).exists() for config in ("config.json", "adapter_config.json", "modules.json")):
         fetched = tmp_path / "fetched"
-        fetch = processes.loscar(
-            "fetch", "--server", server.address, "--config-from", str(saved), "--output", str(fetched)
-        )
+        fetch = processes.loscar("fetch", server.address, "--config-from", str(saved), "--output", str(fetched))
         assert fetch.wait() == 0, fetch.err
         files = [file.relative_to(fetched) for file in fetched.rglob("*.safetensors")]
         assert files

@@ -65,9 +65,9 @@ def scraped_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScrapedRun
         server = processes.server(*RUN, *METRICS, "--event-log", str(directory / "events.jsonl"))
         address = metrics_of_server(server)
         results = [directory / "workers" / f"w{i}.json" for i in (0, 1)]
-        flags = ["--task", "digits", "--server", server.address, "--step-time", f"{STEP_FLOOR_S * 1000:g}ms"]
+        flags = ["--task", "digits", server.address, "--step-time", f"{STEP_FLOOR_S * 1000:g}ms"]
         workers = [
-            processes.loscar("worker", *flags, "--name", f"w{i}", "--output", str(directory), *METRICS) for i in (0, 1)
+            processes.loscar("join", *flags, "--name", f"w{i}", "--output", str(directory), *METRICS) for i in (0, 1)
         ]
         worker_addresses = [metrics_of_worker(worker) for worker in workers]
         for worker in worker_addresses:  # Workers serve metrics before the run starts.
@@ -85,7 +85,7 @@ def scraped_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScrapedRun
             stop(pb.StopRequest(reason="enough"), timeout=DEADLINE_S)
         assert [worker.wait() for worker in workers] == [0, 0]
         wait_until(lambda: len(status_of(server.address).departures) == 2, "both workers leave")
-        status = processes.loscar("status", "--json", "--server", server.address)
+        status = processes.loscar("status", "--json", server.address)
         assert status.wait() == 0
         ended = [json.loads(path.read_text()) for path in results]
         after = scrape(address)
@@ -184,8 +184,8 @@ def test_worker_metrics_are_consistent_with_its_result(scraped_run: ScrapedRun) 
 def test_worker_metrics_report_a_lost_server(processes: Processes) -> None:
     flags = ["--min-workers", "1", "--run-name", "away", "--local-steps", "2"]
     server = processes.server(*flags)
-    options = ["--task", "tiny_task:Tiny", "--server", server.address, "--step-time", "2ms", "--log-format", "json"]
-    worker = processes.loscar("worker", *options, *METRICS, cwd=HARNESS)
+    options = ["--task", "tiny_task:Tiny", server.address, "--step-time", "2ms", "--log-format", "json"]
+    worker = processes.loscar("join", *options, *METRICS, cwd=HARNESS)
     address = metrics_of_worker(worker)
 
     def metric(name: str) -> float:

@@ -83,9 +83,9 @@ def prometheus(tmp_path: Path, processes: Processes) -> Iterator[tuple[Prometheu
         "2s",
     ]
     server = processes.server(*flags, "--metrics", metrics[0])
-    train = ["--task", "digits", "--server", server.address, "--step-time", "5ms"]
+    train = ["--task", "digits", server.address, "--step-time", "5ms"]
     workers = [
-        processes.loscar("worker", *train, "--name", f"w{i}", "--metrics", address)
+        processes.loscar("join", *train, "--name", f"w{i}", "--metrics", address)
         for i, address in enumerate(metrics[1:])
     ]
     for worker in workers:

@@ -265,10 +265,10 @@ def test_cli_workers_match_the_reference(processes: Processes, tmp_path: Path) -
     server = processes.server(*server_flags(case))
     workers = []
     for i in range(3):
-        flags = ["--server", server.address, "--name", f"w{i}", "--slot", str(i), "--num-partitions", "3"]
+        flags = [server.address, "--name", f"w{i}", "--slot", str(i), "--num-partitions", "3"]
         flags += ["--local-steps", str(case.local[i]), "--overlap-steps", str(case.overlap[i]), "--seed", str(SEED)]
         flags += ["--threads", "1", "--save-model", str(tmp_path / f"{i}.safetensors")]
-        workers.append(processes.loscar("worker", "--task", "tiny_task:Tiny", *flags, cwd=HARNESS))
+        workers.append(processes.loscar("join", "--task", "tiny_task:Tiny", *flags, cwd=HARNESS))
     for worker in workers:
         assert worker.wait() == 0, worker.err
     names = [name for name, _ in task.make_model(0).named_parameters()]

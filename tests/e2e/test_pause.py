@@ -119,9 +119,9 @@ def test_ctrl_c_pauses_the_run_and_stop_ends_it(processes: Processes, crew: Audi
         *crew.server_flags, "--min-workers", "1", *token_flags("t"), "--linger", "0s", listen=first.address
     )
     crew.train_until(lambda: len(crew.events("running")) == 2, "the run resumes")
-    stop = processes.loscar("stop", "--server", second.address)
+    stop = processes.loscar("stop", second.address)
     assert stop.wait() == 11, "stopping requires the token"
-    stop = processes.loscar("stop", "--server", second.address, *token_flags("t"))
+    stop = processes.loscar("stop", second.address, *token_flags("t"))
     assert stop.wait() == 0, stop.err
     crew.train_until(lambda: crew.sessions["w0"].finished, "the run ends")
     crew.close()

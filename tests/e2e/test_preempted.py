@@ -35,12 +35,12 @@ class RestartableWorker:
         )
         self._trace = directory / "trace"
         self._processes = processes
-        self._flags = ["--task", "steady_task:Steady", "--name", "w", "--server", listen, "--step-time", "3ms"]
+        self._flags = ["--task", "steady_task:Steady", "--name", "w", listen, "--step-time", "3ms"]
         self._flags += ["--checkpoint", str(self.state), "--save-model", str(self.model), "--output", str(directory)]
         self._flags += flags
 
     def start(self, *flags: str) -> Process:
-        return self._processes.loscar("worker", *self._flags, *flags, cwd=HARNESS, TRACE=str(self._trace))
+        return self._processes.loscar("join", *self._flags, *flags, cwd=HARNESS, TRACE=str(self._trace))
 
     @property
     def steps(self) -> list[dict[str, Any]]:

@@ -30,8 +30,8 @@ def _in_harness_directory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def worker(processes: Processes, address: str, *options: str, task: str = "tiny_task:Tiny") -> Process:
-    flags = ["--server", address, "--task", task, "--step-time", "2ms", "--threads", "1"]
-    return processes.loscar("worker", *flags, *options, cwd=HARNESS)
+    flags = [address, "--task", task, "--step-time", "2ms", "--threads", "1"]
+    return processes.loscar("join", *flags, *options, cwd=HARNESS)
 
 
 def wait_for_rounds(address: str, rounds: int = 3) -> None:
@@ -174,7 +174,7 @@ def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(proces
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--eval-every", "5")
     run.wait_for_output(" round ")
     children = wait_for_children(run, 4)
-    next(c for c in children if "worker" in c.cmdline()).kill()
+    next(c for c in children if "join" in c.cmdline()).kill()
     run.wait_for_output("was killed by signal 9: ")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
@@ -299,8 +299,8 @@ def test_status_watch_prints_until_the_run_ends(processes: Processes) -> None:
     """The output is one JSON value per line, or plain text. A numeric worker name stays a string."""
     server = processes.server("--min-workers", "1", "--local-steps", "1")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="7") as session:
-        as_json = processes.loscar("status", "--watch", "--json", "--server", server.address)
-        plain = processes.loscar("status", "--watch", "--server", server.address)
+        as_json = processes.loscar("status", "--watch", "--json", server.address)
+        plain = processes.loscar("status", "--watch", server.address)
         wait_until(lambda: as_json.out.count("\n") >= 2, "a second status is printed")
         plain.wait_for_output("round 0")
         server.end_run()

@@ -44,7 +44,7 @@ def start(processes: Processes, arguments: list[str], directory: Path, address: 
     environment = offline_environment(directory)
     if address is None:
         return processes.python(*arguments, cwd=directory, **environment)
-    worker = "worker", "--join", address, "--connect-timeout", f"{WAIT_S}s"
+    worker = "join", address, "--connect-timeout", f"{WAIT_S}s"
     return processes.loscar(*worker, "--", *arguments, cwd=directory, **environment)
 
 

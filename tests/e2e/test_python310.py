@@ -56,7 +56,7 @@ def test_workers_of_two_pythons_end_with_equal_models_after_a_server_crash(
     flags += ["--advertise", "127.0.0.1", "--resume"]
     server = processes.server(*flags)
     join_url = json.loads(server.out)["join"]
-    worker = ["worker", "--join", join_url, "--task", "tiny_task:Tiny", "--save-model"]
+    worker = ["join", join_url, "--task", "tiny_task:Tiny", "--save-model"]
     model_files = [tmp_path / f"{name}.safetensors" for name in ("new", "old", "joined", "fetched")]
     workers = [
         processes.loscar(*worker, str(model_files[0]), "--name", "worker-new", cwd=HARNESS),
@@ -65,7 +65,7 @@ def test_workers_of_two_pythons_end_with_equal_models_after_a_server_crash(
     ]
 
     def run_command(*arguments: str) -> str:
-        command = start_python310(processes, "-m", "loscar_cli", *arguments, "--join", join_url)
+        command = start_python310(processes, "-m", "loscar_cli", *arguments, join_url)
         assert command.wait() == 0, command.err
         return command.out
 

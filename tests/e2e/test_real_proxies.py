@@ -189,9 +189,9 @@ def test_commands_work_through_nginx_with_system_cas(
     processes: Processes, proxies: RealProxies, tmp_path: Path
 ) -> None:
     server = processes.server(*token_flags("secret"), "--min-workers", "1", "--rounds", "5")
-    flags = ["--server", proxies.nginx_grpc(server.address).address, *token_flags("secret"), "--tls-ca", "system"]
+    flags = [proxies.nginx_grpc(server.address).address, *token_flags("secret"), "--tls-ca", "system"]
     fetch = ["fetch", "--output", str(tmp_path / "model.safetensors")]
-    for command, *arguments in (["doctor"], ["worker", "--task", "digits"], ["status"], fetch):
+    for command, *arguments in (["doctor"], ["join", "--task", "digits"], ["status"], fetch):
         process = processes.loscar(command, *flags, *arguments, cwd=tmp_path, SSL_CERT_FILE=str(proxies.ca))
         assert process.wait() == 0, process.out + process.err
 
@@ -201,9 +201,9 @@ def test_commands_explain_answer_of_nginx(
     answer: str, processes: Processes, proxies: RealProxies, tmp_path: Path
 ) -> None:
     proxy = proxies.nginx_grpc(free_address(), f"{NGINX_DIRECTIVES} return {answer};")
-    flags = ["--server", proxy.address, "--tls-ca", str(proxies.ca)]
+    flags = [proxy.address, "--tls-ca", str(proxies.ca)]
     fetch = ["fetch", "--output", str(tmp_path / "model.safetensors")]
-    worker = ["worker", "--task", "digits", "--connect-timeout", "2s"]
+    worker = ["join", "--task", "digits", "--connect-timeout", "2s"]
     for command, *arguments in (["status"], ["stop"], ["doctor"], fetch, worker):
         process = processes.loscar(command, *flags, *arguments, cwd=tmp_path)
         assert process.wait() == loscar.ConnectError.exit_code
@@ -218,10 +218,10 @@ def test_wrong_security_options_at_tls_proxy_get_matching_hints(
 ) -> None:
     proxy = TLS_PROXIES[name](proxies, run.upstream)
     for flags, hint in (
-        (["--join", run.start_server_with_join_url(proxy.address)], "Let the proxy pass TCP through"),
-        (["--server", proxy.address], "add --tls-ca system if the proxy terminates TLS"),
-        (["--server", proxy.address, "--tls-ca", "system"], UNTRUSTED_HINT),
-        (["--server", proxy.address, "--tls-ca", str(proxies.ca)], "start the server with --insecure --token-file"),
+        ([run.start_server_with_join_url(proxy.address)], "Let the proxy pass TCP through"),
+        ([proxy.address], "add --tls-ca system if the proxy terminates TLS"),
+        ([proxy.address, "--tls-ca", "system"], UNTRUSTED_HINT),
+        ([proxy.address, "--tls-ca", str(proxies.ca)], "start the server with --insecure --token-file"),
     ):
         status = processes.loscar("status", *flags)
         assert status.wait() != 0

@@ -45,7 +45,7 @@ def test_stop_request_survives_a_server_crash(processes: Processes, crew: Audite
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     crew.wait_for_rounds(first)
     crew.hold_round_open()
-    assert processes.loscar("stop", "--server", first.address).wait() == 0
+    assert processes.loscar("stop", first.address).wait() == 0
     first.signal(signal.SIGKILL)
     first.wait()
     second = processes.server(*crew.server_flags, listen=first.address)
@@ -130,7 +130,7 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
     crew.train_until(lambda: state() == "suspended", "the worker is suspended")
     crew.wait_for_rounds(server)
     crew.train_until(lambda: state() is None, "the worker is removed")
-    status = processes.loscar("status", "--server", server.address, "--json")
+    status = processes.loscar("status", server.address, "--json")
     assert status.wait() == 0
     gone = [d for d in json.loads(status.out)["departures"] if d["name"] == "stalling"]
     assert [d["reason"] for d in gone] == ["lease-expired"]

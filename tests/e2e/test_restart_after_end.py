@@ -20,14 +20,14 @@ class Deployment:
     def __init__(self, processes: Processes, *options: str) -> None:
         self.listen = free_address()
         self._processes = processes
-        self._options = ["--server", self.listen, "--task", "tiny_task:Tiny", "--step-time", "2ms", *options]
+        self._options = [self.listen, "--task", "tiny_task:Tiny", "--step-time", "2ms", *options]
 
     def server(self, *options: str) -> Server:
         common = ["--run-name", "mine", "--rounds", "20", "--linger", "1h", "--start-delay", "0s"]
         return self._processes.server(*common, *options, listen=self.listen)
 
     def worker(self, *options: str) -> Process:
-        return self._processes.loscar("worker", *self._options, *options, cwd=HARNESS)
+        return self._processes.loscar("join", *self._options, *options, cwd=HARNESS)
 
 
 @pytest.mark.slow
@@ -63,9 +63,7 @@ def test_server_resuming_a_finished_run_serves_its_model(processes: Processes, t
     for _ in range(2):
         server, worker = deployment.server(*options), deployment.worker()
         assert worker.wait() == 0, worker.err
-        fetch = processes.loscar(
-            "fetch", "--server", deployment.listen, "--output", str(tmp_path / "fetched.safetensors")
-        )
+        fetch = processes.loscar("fetch", deployment.listen, "--output", str(tmp_path / "fetched.safetensors"))
         assert fetch.wait() == 0, fetch.err
         server.signal(signal.SIGTERM)
         assert server.wait() == 0, server.err

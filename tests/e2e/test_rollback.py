@@ -92,7 +92,7 @@ def test_tied_tensors_are_loaded_under_any_name_and_fetched_under_all(
     model, fetched = tied_model(0), tied_model(0)
     with loscar.join(address, model) as session:
         assert values_of(model) == {3}
-        assert processes.loscar("fetch", "--server", address, "--output", str(tmp_path / "fetched")).wait() == 0
+        assert processes.loscar("fetch", address, "--output", str(tmp_path / "fetched")).wait() == 0
         session.close()
     fetched.load_state_dict(load_file(tmp_path / "fetched"))
     assert values_of(fetched) == {3}
@@ -204,10 +204,9 @@ def test_finished_run_is_extended_only_by_a_higher_limit(
 ) -> None:
     model, state = tmp_path / "model.safetensors", tmp_path / "worker.state"
     worker = [
-        "worker",
+        "join",
         "--task",
         "digits",
-        "--server",
         run.address,
         "--run-name",
         "mine",
@@ -243,7 +242,7 @@ def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -
         return not status.members and any(run.directory.glob(f"state-*-{status.round:012d}.safetensors"))
 
     wait_until(is_saved, "a checkpoint of the last round")
-    assert main(["stop", "--server", run.address]) == 0
+    assert main(["stop", run.address]) == 0
     wait_until(lambda: status_of(run.address).phase == "finished", "the run's end")
     server = run.restart("--resume", stop_signal=signal.SIGKILL)
     server.wait_for_output("so this server only serves its model")
@@ -257,10 +256,9 @@ def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported
     server, state = processes.server("--min-workers", "1"), tmp_path / "worker.state"
     for flags in (["--name", "old", "--lr", "0.1"], ["--name", "new", "--lr", "0.001", "--seed", "1"]):
         worker = processes.loscar(
-            "worker",
+            "join",
             "--task",
             "digits",
-            "--server",
             server.address,
             "--checkpoint",
             str(state),

@@ -201,8 +201,8 @@ def test_standalone_server_and_workers_write_a_run_directory(processes: Processe
         "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--output", directory, *token_flags("s3cret")
     )
     task = ["--task", "tiny_task:Normalised", "--output", directory, *token_flags("s3cret")]
-    task += ["--server", server.address]
-    workers = [processes.loscar("worker", "--name", name, *task, cwd=HARNESS) for name in ("w0", "w1")]
+    task += [server.address]
+    workers = [processes.loscar("join", "--name", name, *task, cwd=HARNESS) for name in ("w0", "w1")]
     for process in (*workers, server):
         assert process.wait() == 0, process.err
     run_dir = tmp_path / "run"
@@ -247,8 +247,8 @@ def test_status_of_a_live_server(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--density", "0.5", *token_flags("secret"), "--rounds", "5")
     task = load_task("tiny_task:Tiny")
     with loscar.join(server.address, task.make_model(0), name="me", network=loscar.NetworkOptions(token="secret")):
-        as_json = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN="secret")
-        plain = processes.loscar("status", "--server", server.address, *token_flags("secret"))
+        as_json = processes.loscar("status", server.address, "--json", LOSCAR_TOKEN="secret")
+        plain = processes.loscar("status", server.address, *token_flags("secret"))
         assert as_json.wait() == plain.wait() == 0
     status = json.loads(as_json.out)
     assert status["run_id"] == server.run_id
@@ -260,7 +260,7 @@ def test_status_of_a_live_server(processes: Processes) -> None:
     assert status["members"][0]["state"] == "active"
     assert "me" in plain.out
     assert "running" in plain.out
-    without = processes.loscar("status", "--server", server.address)
+    without = processes.loscar("status", server.address)
     assert without.wait() == 11
     assert "requires a token" in without.err
 

@@ -1,4 +1,4 @@
-"""Tests of `loscar worker -- COMMAND` for commands that use another Python environment or change their variables."""
+"""Tests of `loscar join -- COMMAND` for commands that use another Python environment or change their variables."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def installed_python(tmp_path: Path) -> str:
 
 @pytest.mark.parametrize("command", [[], [""], [" ", "train.py"]])
 def test_empty_command_is_rejected(command: list[str], processes: Processes) -> None:
-    worker = processes.loscar("worker", "--", *command)
+    worker = processes.loscar("join", "--", *command)
     assert worker.wait() == ConfigError.exit_code
     assert "`-- python train.py`" in worker.err
 
@@ -50,7 +50,7 @@ def test_empty_command_is_rejected(command: list[str], processes: Processes) -> 
 def test_script_joins_without_the_workers_python_path(launch: str, installed_python: str, processes: Processes) -> None:
     server = processes.server("--min-workers", "1")
     command = f"{launch.format(python=shlex.quote(installed_python))} -c {shlex.quote(TRAIN)}"
-    worker = processes.loscar("worker", "--join", server.address, "--", "sh", "-c", command)
+    worker = processes.loscar("join", server.address, "--", "sh", "-c", command)
     assert worker.wait() == 0, worker.err
     assert worker.err.count("joined run") == 1
     assert "without LOSCAR" not in worker.err
@@ -62,7 +62,7 @@ def test_script_that_imports_torch_in_a_thread_joins_and_leaves_on_sigterm(proce
         "import concurrent.futures, signal; concurrent.futures.ThreadPoolExecutor().submit(__import__, 'torch')"
         f".result(); {TRAIN}; signal.raise_signal(signal.SIGTERM)"
     )
-    worker = processes.loscar("worker", "--join", server.address, "--", sys.executable, "-c", script)
+    worker = processes.loscar("join", server.address, "--", sys.executable, "-c", script)
     assert worker.wait() == 128 + signal.SIGTERM, worker.err
     [departure] = status_of(server.address).departures
     assert departure.reason == "left"
@@ -79,7 +79,7 @@ def test_environment_without_loscar_stops_with_an_install_command(processes: Pro
     python, site_packages = make_environment(tmp_path / "other")
     (site_packages / "borrowed.pth").write_text(str(Path(torch.__file__).parents[1]))
     command = python, "-c", "import torch; print('trained')"
-    worker = processes.loscar("worker", "--", *command, cwd=tmp_path, PYTHONPATH="")
+    worker = processes.loscar("join", "--", *command, cwd=tmp_path, PYTHONPATH="")
     assert worker.wait() == ConfigError.exit_code
     assert worker.out == ""
     assert f"LOSCAR is not installed for {python}" in worker.err
@@ -94,7 +94,7 @@ def test_environment_without_loscar_stops_with_an_install_command(processes: Pro
 def test_process_without_the_variables_is_reported_while_it_runs(processes: Processes, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     script = shlex.join([sys.executable, "-c", f"import torch; open({str(pipe)!r}).read()"])
-    worker = processes.loscar("worker", "--", "sh", "-c", f"env -i {script}; true")
+    worker = processes.loscar("join", "--", "sh", "-c", f"env -i {script}; true")
     wait_until(lambda: "has loaded PyTorch without LOSCAR" in worker.err, "the worker has warned")
     pipe.write_text("")
     assert worker.wait() == ConfigError.exit_code

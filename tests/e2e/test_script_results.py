@@ -1,4 +1,4 @@
-"""Tests of the model file that `loscar worker -- COMMAND` leaves, with real scripts."""
+"""Tests of the model file that `loscar join -- COMMAND` leaves, with real scripts."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def start(
     script = directory / f"train{steps}.py"
     script.write_text(TRAINING + ending)
     command = sys.executable, *launcher, str(script), str(steps)
-    return processes.loscar("worker", "--join", server.address, *options, "--", *command, cwd=directory)
+    return processes.loscar("join", server.address, *options, "--", *command, cwd=directory)
 
 
 def named_file(processes: Processes, server: Server, worker: Process) -> Path:
@@ -64,7 +64,7 @@ def named_file(processes: Processes, server: Server, worker: Process) -> Path:
     model = nn.Sequential(nn.Linear(6, 6), nn.BatchNorm1d(6), nn.Linear(6, 6))
     model.load_state_dict(load_file(path))
     fetched = path.with_name("fetched")
-    assert processes.loscar("fetch", "--server", server.address, "--output", str(fetched)).wait() == 0
+    assert processes.loscar("fetch", server.address, "--output", str(fetched)).wait() == 0
     assert all(torch.equal(model.state_dict()[name], values) for name, values in load_file(fetched).items())
     return path
 
@@ -125,6 +125,6 @@ def test_ranks_of_torchrun_leave_one_file(processes: Processes, tmp_path: Path) 
 
 
 def test_unwritable_model_path_is_rejected_before_the_command_starts(processes: Processes, tmp_path: Path) -> None:
-    worker = processes.loscar("worker", "--save-model", str(tmp_path), "--", "true")
+    worker = processes.loscar("join", "--save-model", str(tmp_path), "--", "true")
     assert worker.wait() == ConfigError.exit_code
     assert "cannot be written: it is a directory" in worker.err

@@ -134,9 +134,9 @@ def test_token_stays_out_of_command_lines_and_logs(
     file = tmp_path / "token"
     file.write_text(secret + "\n")
     server = processes.server(*FLAGS, "--token-file", str(file), "--log-level", "debug")
-    status = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN=secret)
+    status = processes.loscar("status", server.address, "--json", LOSCAR_TOKEN=secret)
     assert secret not in " ".join(psutil.Process(server.pid).cmdline())
-    stranger = processes.loscar("status", "--server", server.address, *token_flags("wrong"))
+    stranger = processes.loscar("status", server.address, *token_flags("wrong"))
     member = SteppedWorker(server.address, network=loscar.NetworkOptions(token=secret))
     member.train_until(lambda: member.round > 2, "the worker trains")
     member.session.close()
@@ -147,7 +147,7 @@ def test_token_stays_out_of_command_lines_and_logs(
     assert "loscar: wrong token" in stranger.err
 
     def error_output(*flags: str) -> str:
-        assert main(["status", "--server", server.address, *flags]) == 3
+        assert main(["status", server.address, *flags]) == 3
         return capsys.readouterr().err
 
     assert "--token-file nowhere: No such file" in error_output("--token-file", "nowhere")
@@ -311,9 +311,9 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     for security in ({}, {"token": "t", "insecure": True}, {"token": "t", "tls_ca": pki / "good" / "ca.pem"}):
         with pytest.raises(ConnectError):
             join(**security)
-    assert main(["status", "--server", free_address(), *token_flags("t")]) == ConfigError.exit_code
+    assert main(["status", free_address(), *token_flags("t")]) == ConfigError.exit_code
     assert "or --insecure to allow this" in capsys.readouterr().err
-    assert main(["status", "--server", free_address(), *token_flags("t"), "--insecure"]) == ConnectError.exit_code
+    assert main(["status", free_address(), *token_flags("t"), "--insecure"]) == ConnectError.exit_code
 
 
 @pytest.mark.slow

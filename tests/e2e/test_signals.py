@@ -35,7 +35,7 @@ def test_worker_saves_a_checkpoint_on_every_shutdown_signal(processes: Processes
     states = {number: tmp_path / f"{number.name}.state" for number in KNOWN}
     workers = {
         number: processes.loscar(
-            *("worker", "--server", server.address, *TINY, "--name", number.name),
+            *("join", server.address, *TINY, "--name", number.name),
             *("--checkpoint", str(state), "--checkpoint-every", "1h"),
             cwd=HARNESS,
         )
@@ -66,8 +66,7 @@ def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Pat
     worker = subprocess.Popen(
         [
             *loscar,
-            "worker",
-            "--server",
+            "join",
             server.address,
             *TINY,
             "--checkpoint",

@@ -45,5 +45,5 @@ def test_worker_joins_through_an_ssh_relay(processes: Processes, tmp_path: Path)
     join_url = json.loads(server.out)["join"]
     assert outside in join_url
     assert server.address not in join_url
-    worker = processes.loscar("worker", "--join", join_url, "--task", "tiny_task:Tiny", cwd=HARNESS)
+    worker = processes.loscar("join", join_url, "--task", "tiny_task:Tiny", cwd=HARNESS)
     assert worker.wait() == 0, worker.err

@@ -1,4 +1,4 @@
-"""Tests of `loscar.attach` and `loscar worker -- COMMAND`, which join a run without changes to the training loop."""
+"""Tests of `loscar.attach` and `loscar join -- COMMAND`, which join a run without changes to the training loop."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ def script(tmp_path: Path) -> Path:
 
 
 def start_attached(processes: Processes, server: Server, *command: str | Path) -> Process:
-    return processes.loscar("worker", "--join", server.address, "--", *map(str, command))
+    return processes.loscar("join", server.address, "--", *map(str, command))
 
 
 def test_unmodified_scripts_join_through_the_worker_command(processes: Processes, script: Path, tmp_path: Path) -> None:
     """After the run, the scripts skip the remaining training data, test on all data, and save the global model."""
     server = processes.server("--min-workers", "2", "--duration", "2s", "--linger", "100s")
     files = [tmp_path / f"{seed}.pt" for seed in range(2)]
-    arguments = ("worker", "--join", server.address, "--split-data", "--", sys.executable, str(script))
+    arguments = ("join", server.address, "--split-data", "--", sys.executable, str(script))
     workers = [processes.loscar(*arguments, str(file), str(seed), "300") for seed, file in enumerate(files)]
     for worker in workers:
         assert worker.wait() == 0, worker.err
@@ -149,19 +149,19 @@ def test_processes_of_torchrun_join_as_one_worker(processes: Processes, script: 
 
 
 def test_command_without_training_and_misplaced_options_are_rejected(processes: Processes) -> None:
-    idle = processes.loscar("worker", "--join", "127.0.0.1:1", "--", sys.executable, "-c", "import torch")
+    idle = processes.loscar("join", "127.0.0.1:1", "--", sys.executable, "-c", "import torch")
     assert idle.wait() == ConfigError.exit_code
     assert "no PyTorch optimizer has taken a step" in idle.err
-    wrong = processes.loscar("worker", "--lr", "0.1", "--", "true")
+    wrong = processes.loscar("join", "--lr", "0.1", "--", "true")
     assert wrong.wait() == ConfigError.exit_code
     assert "--lr applies only to a task" in wrong.err
-    alone = processes.loscar("worker", "--split-data")
+    alone = processes.loscar("join", "--split-data")
     assert alone.wait() == ConfigError.exit_code
     assert "--split-data applies only to a command" in alone.err
-    unused = processes.loscar("worker", "--metrics", "127.0.0.1:0", "--", "true")
+    unused = processes.loscar("join", "--metrics", "127.0.0.1:0", "--", "true")
     assert unused.wait() == ConfigError.exit_code
     assert "--metrics applies only to a task" in unused.err
-    missing = processes.loscar("worker", "--", "no-such-program")
+    missing = processes.loscar("join", "--", "no-such-program")
     assert missing.wait() == ConfigError.exit_code
     assert "no-such-program" in missing.err
 
@@ -170,7 +170,7 @@ def test_a_script_without_a_data_loader_ends_with_the_run(processes: Processes, 
     script.write_text(SCRIPT.replace("in loader:", "in iter(lambda: (x, x[:, :2]), None):"))
     server = processes.server("--min-workers", "1", "--rounds", "5", "--linger", "100s")
     command = sys.executable, str(script), str(tmp_path / "m"), "0", "1"
-    worker = processes.loscar("worker", "--join", server.address, "--exit-on-finish", "--", *command)
+    worker = processes.loscar("join", server.address, "--exit-on-finish", "--", *command)
     assert worker.wait() == 0, worker.err
     assert "Traceback" not in worker.err
     assert status_of(server.address).phase == "finished"

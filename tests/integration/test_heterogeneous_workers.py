@@ -136,7 +136,7 @@ def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -
     worker = Worker(0)
     final = worker.train(server.address)
     out = tmp_path / "model.safetensors"
-    assert processes.loscar("fetch", "--server", server.address, "--output", str(out)).wait() == 0
+    assert processes.loscar("fetch", server.address, "--output", str(out)).wait() == 0
     saved = load_file(out)
     assert_equal_states(saved, final)
     worker.model.load_state_dict(saved)

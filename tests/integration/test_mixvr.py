@@ -258,11 +258,11 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
     for i in range(shards):
         flags = ("--shard", f"{i}/{shards}") if shards > 1 else ()
         servers.append(processes.server(*common, *flags, *(("--rounds", "25") if i == 0 else ())))
-    arguments = ("--server", ";".join(server.address for server in servers), "--task", "tiny_task:Tiny")
+    arguments = (";".join(server.address for server in servers), "--task", "tiny_task:Tiny")
     workers = []
     for i in range(3):
         flags = ("--name", f"w{i}", "--step-time", "10ms", "--threads", "1", "--save-model", str(tmp_path / f"{i}"))
-        workers.append(processes.loscar("worker", *arguments, *flags, cwd=HARNESS))
+        workers.append(processes.loscar("join", *arguments, *flags, cwd=HARNESS))
     wait_until(lambda: status_of(servers[0].address).round >= 5, "rounds advance")
     workers[2].signal(signal.SIGKILL)
     assert [worker.wait() for worker in workers[:2]] == [0, 0]

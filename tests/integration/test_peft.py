@@ -56,7 +56,7 @@ def train(server: Server, model: nn.Module, name: str) -> None:
 
 
 def fetch(processes: Processes, server: Server, source: Path, out: Path) -> str:
-    process = processes.loscar("fetch", "--server", server.address, "--config-from", str(source), "--output", str(out))
+    process = processes.loscar("fetch", server.address, "--config-from", str(source), "--output", str(out))
     return "" if process.wait() == 0 else process.err
 
 

@@ -271,7 +271,7 @@ def test_stop_command_ends_the_run_on_all_shards(processes: Processes) -> None:
     servers = start(processes, 2, workers=1)
     trainer = Trainer(0)
     with join_all(servers, {"w0": trainer})["w0"] as session:
-        stop = processes.loscar("stop", "--server", addresses(servers))
+        stop = processes.loscar("stop", addresses(servers))
         assert stop.wait() == 0, stop.err
         finish(session, trainer)
     assert status_of(servers[0].address).stop_reason == "loscar stop"
@@ -348,7 +348,7 @@ def test_the_model_of_all_shards_is_fetched(processes: Processes, tmp_path: Path
     out = tmp_path / "model.safetensors"
     unreachable = "127.0.0.1:1"
     text = addresses(servers)
-    process = processes.loscar("fetch", "--server", text, "--output", str(out))
+    process = processes.loscar("fetch", text, "--output", str(out))
     assert process.wait() == 0, process.err
     fetched = load_file(out)
     model = trainers["w0"].model.state_dict()
@@ -356,7 +356,7 @@ def test_the_model_of_all_shards_is_fetched(processes: Processes, tmp_path: Path
     for name, values in fetched.items():
         assert np.array_equal(values, model[name].numpy()), name
     for wrong, code in ((f"{servers[1].address};{servers[0].address}", 7), (servers[0].address, 7), (unreachable, 4)):
-        process = processes.loscar("fetch", "--server", wrong, "--output", str(tmp_path / "no"))
+        process = processes.loscar("fetch", wrong, "--output", str(tmp_path / "no"))
         assert process.wait() == code, process.err
     assert not (tmp_path / "no").exists()
 

@@ -27,9 +27,9 @@ def test_tasks_with_one_checkpoint_path_resume_as_themselves(processes: Processe
     directory.mkdir()
 
     def start(name: str) -> Process:
-        flags = ["--task", "steady_task:Steady", "--step-time", "20ms", "--server", server.address, "--name", name]
+        flags = ["--task", "steady_task:Steady", "--step-time", "20ms", server.address, "--name", name]
         flags += ["--checkpoint", str(directory / "state.pt"), "--save-model", str(directory / "model.safetensors")]
-        worker = processes.loscar("worker", *flags, cwd=HARNESS, TRACE=str(tmp_path / "trace"))
+        worker = processes.loscar("join", *flags, cwd=HARNESS, TRACE=str(tmp_path / "trace"))
         worker.wait_for_output("joined run")
         return worker
 
@@ -107,7 +107,7 @@ def test_trainers_with_one_directory_save_and_resume_separately(
         """Run two workers until both report, kill them, and return the name of the worker of each directory."""
         script = [str(HARNESS / "shared_output_script.py"), library]
         if is_attached:
-            command = ["worker", "--server", server.address, "--", sys.executable, *script, "attached"]
+            command = ["join", server.address, "--", sys.executable, *script, "attached"]
             workers = [processes.loscar(*command, str(output), mode) for _ in range(2)]
         else:
             workers = [processes.python(*script, server.address, str(output), mode) for _ in range(2)]

@@ -46,7 +46,7 @@ class Fleet:
         if with_callback:
             worker = self._processes.python(*script, cwd=self._directory, CALLBACK=self.server.address, **environment)
         else:
-            command = "worker", "--join", self.server.address, "--name", name, "--", sys.executable, *script
+            command = "join", self.server.address, "--name", name, "--", sys.executable, *script
             worker = self._processes.loscar(*command, cwd=self._directory, **environment)
         self.workers[name] = worker
         return worker
@@ -179,7 +179,7 @@ def test_workers_survive_a_server_crash_and_save_after_a_stop(processes: Process
     server.wait()
     server = processes.server(*flags, listen=server.address)
     wait_until(lambda: (status_of(server.address).progress or 0) > 0.3, "training continues", WORKER_DEADLINE_S)
-    assert processes.loscar("stop", "--join", server.address).wait() == 0
+    assert processes.loscar("stop", server.address).wait() == 0
     records = fleet.results("a", "b")
 
     counts = count_batches(records)
@@ -214,7 +214,7 @@ def test_two_ranks_cannot_split_work_but_save_after_an_early_end(
 ) -> None:
     server = processes.server("--min-workers", "1", limit, "4")
     torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"
-    worker = processes.loscar("worker", "--join", server.address, "--", *torchrun, SCRIPT, "ddp", f"{tmp_path}/a.pt")
+    worker = processes.loscar("join", server.address, "--", *torchrun, SCRIPT, "ddp", f"{tmp_path}/a.pt")
     if limit == "--steps":
         assert worker.wait(WORKER_DEADLINE_S) == ConfigError.exit_code
         assert "start one worker for each GPU" in worker.err
@@ -282,7 +282,7 @@ def start_small_script(processes: Processes, server: Server, directory: Path, na
     if not script.exists():
         script.write_text(SMALL_SCRIPT)
     command = sys.executable, str(script), name, *arguments
-    return processes.loscar("worker", "--join", server.address, "--name", name, "--", *command, cwd=directory)
+    return processes.loscar("join", server.address, "--name", name, "--", *command, cwd=directory)
 
 
 @pytest.mark.slow

@@ -211,7 +211,7 @@ def test_merging_an_adapter_to_evaluate_or_export_it_causes_no_warning(
 
 
 def test_adapter_that_a_script_has_merged_before_its_exit_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """`loscar worker` reclaims the parameters of a script that exits before the run's end, and then finishes."""
+    """`loscar join` reclaims the parameters of a script that exits before the run's end, and then finishes."""
     model = Adapted()
     flat = FlatModel(model)
     model.merge()

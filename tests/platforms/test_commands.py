@@ -147,8 +147,8 @@ def test_all_kinds_of_workers_end_with_the_model_of_the_server(machine: Machine)
     (machine.directory / "joining.py").write_text(JOINING_SCRIPT, encoding="utf-8")
     (machine.directory / "train.py").write_text(UNCHANGED_SCRIPT, encoding="utf-8")
     (machine.directory / "url.txt").write_text(url, encoding="utf-16")  # As Windows PowerShell writes it.
-    task = ("worker", "--join", url, "--task", "tiny_task:Tiny", "--step-time", "5ms")
-    command = ("worker", "--join", "@url.txt", "--split-data", "--exit-on-finish")
+    task = ("join", url, "--task", "tiny_task:Tiny", "--step-time", "5ms")
+    command = ("join", "@url.txt", "--split-data", "--exit-on-finish")
     workers = [
         Machine(machine.processes, machine.directory, False).loscar(*task, "--save-model", "host.safetensors"),
         machine.loscar(*task, "--save-model", "task.safetensors", "--output", "run", "--metrics", "127.0.0.1:0"),
@@ -158,9 +158,9 @@ def test_all_kinds_of_workers_end_with_the_model_of_the_server(machine: Machine)
     for worker in workers:
         finish(worker)
 
-    assert json.loads(machine.run("status", "--join", url, "--json"))["phase"] == "finished"
-    assert "finished" in machine.run("status", "--join", url, "--watch", "--verbose")
-    fetched = json.loads(machine.run("fetch", "--join", url, "--output", "模型.safetensors", "--json"))
+    assert json.loads(machine.run("status", url, "--json"))["phase"] == "finished"
+    assert "finished" in machine.run("status", url, "--watch", "--verbose")
+    fetched = json.loads(machine.run("fetch", url, "--output", "模型.safetensors", "--json"))
     assert fetched["file"] == "模型.safetensors"
     assert_equal_models(machine.directory, "模型", "host", "task", "command", "joined")
 
@@ -183,16 +183,16 @@ class Interrupted(Tiny):
 def test_interrupted_worker_resumes_from_its_checkpoint_until_the_run_is_stopped(machine: Machine) -> None:
     _, url = start_server(machine, "--min-workers", "1")
     (machine.directory / "interrupted.py").write_text(INTERRUPTED_TASK, encoding="utf-8")
-    worker = ("worker", "--join", url, "--checkpoint", "state.pt", "--save-model", "model.safetensors", "--task")
+    worker = ("join", url, "--checkpoint", "state.pt", "--save-model", "model.safetensors", "--task")
     assert "leaving after this step" in finish(machine.loscar(*worker, "interrupted:Interrupted")).err
 
     resumed = machine.loscar(*worker, "tiny_task:Tiny", "--step-time", "5ms")
     resumed.wait_for_output("resumes from state.pt after 20 steps", DEADLINE_S)
     invited = json.loads(machine.run("invite", "credentials", "--name", "anna", "--allow-stop", "--json"))["join"]
-    assert all(check["state"] == "ok" for check in json.loads(machine.run("doctor", "--join", invited, "--json")))
-    machine.run("stop", "--join", invited)
+    assert all(check["state"] == "ok" for check in json.loads(machine.run("doctor", invited, "--json")))
+    machine.run("stop", invited)
     finish(resumed)
-    machine.run("fetch", "--join", url, "--output", "fetched.safetensors")
+    machine.run("fetch", url, "--output", "fetched.safetensors")
     assert_equal_models(machine.directory, "fetched", "model")
 
 
@@ -249,19 +249,19 @@ def test_model_that_needs_temporary_files_and_compiled_codecs_trains(machine: Ma
     log = finish(machine.python("large.py", url)).err
     assert "not enough space" not in log
     assert "compiled codecs" not in log
-    machine.run("fetch", "--join", url, "--output", "fetched.safetensors")
+    machine.run("fetch", url, "--output", "fetched.safetensors")
     assert_equal_models(machine.directory, "fetched", "large")
 
 
 def test_exit_status_of_a_command_is_passed_on(machine: Machine) -> None:
-    finish(machine.loscar("worker", "--", "python", "-c", "import loscar_core; raise SystemExit(42)"), 42)
+    finish(machine.loscar("join", "--", "python", "-c", "import loscar_core; raise SystemExit(42)"), 42)
 
 
 def test_unreachable_server_is_explained(machine: Machine) -> None:
     server, url = start_server(machine)
     machine.processes.kill_all()
-    for option, target in (("--join", url), ("--server", server.address)):
-        status = machine.loscar("status", option, target)
+    for target in (url, server.address):
+        status = machine.loscar("status", target)
         assert status.wait(DEADLINE_S) != 0
         assert "refused" in status.err
 
@@ -299,7 +299,7 @@ def test_server_works_or_names_wsl(machine: Machine) -> None:
     server = machine.loscar("server", "--listen", "127.0.0.1:0", "--json", "--checkpoint-dir", "checkpoints")
     server.wait_for_output("}\n", DEADLINE_S)
     address = json.loads(server.out)["listening"]
-    worker = machine.loscar("worker", "--server", address, "--task", "tiny_task:Tiny", "--step-time", "5ms")
+    worker = machine.loscar("join", address, "--task", "tiny_task:Tiny", "--step-time", "5ms")
     worker.wait_for_output("joined run", DEADLINE_S)
     server.signal(signal.SIGTERM)
     finish(server, 128 + signal.SIGTERM)

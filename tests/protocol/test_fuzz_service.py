@@ -377,7 +377,7 @@ def test_status_command_lists_rejected_clients(target: Target, processes: Proces
         stream.send(b"\xff")
         stream.half_close()
         target.check_status(*stream.status())
-    command = processes.loscar("status", "--server", target.server.address, *token_flags("secret"), "--json")
+    command = processes.loscar("status", target.server.address, *token_flags("secret"), "--json")
     assert command.wait() == 0
     status = json.loads(command.out)
     [entry] = [r for r in status["rejections"] if r["name"] == "clumsy"]
@@ -385,7 +385,7 @@ def test_status_command_lists_rejected_clients(target: Target, processes: Proces
     assert entry["detail"].startswith("not a protocol message")
     assert 0 <= entry["ago_s"] < DEADLINE_S
     assert sum(r["count"] for r in status["rejections"]) == sum(status["rejection_counts"].values())
-    command = processes.loscar("status", "--server", target.server.address, *token_flags("secret"))
+    command = processes.loscar("status", target.server.address, *token_flags("secret"))
     assert command.wait() == 0
     [line] = [line for line in command.out.splitlines() if line.startswith("rejected clumsy 127.0.0.1 1 ×, last ")]
     assert "MalformedMessageError: not a protocol message" in line

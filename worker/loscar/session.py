@@ -397,7 +397,7 @@ class Session:
         data_cursors = servers.primary_connection.data_cursors
         if not stats.steps and servers.status.splits_work and not data_cursors.follows_micro_batches:
             raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
-                "join with `loscar worker -- COMMAND`, loscar.attach or a LoscarCallback, or start the server without "
+                "join with `loscar join -- COMMAND`, loscar.attach or a LoscarCallback, or start the server without "
                 "--steps and --split-work"
             )
         started_s = time.perf_counter()

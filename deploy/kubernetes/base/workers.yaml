@@ -79,7 +79,7 @@ spec:
           image: loscar-worker
           imagePullPolicy: IfNotPresent
           args:
-            - worker
+            - join
             - --run-name
             - $(LOSCAR_RUN_NAME)
             - --slot

@@ -47,29 +47,32 @@ COMMAND_GROUPS = {
             ),
             examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --split-work",),
         ),
-        "worker": Command(
-            "run a training script or a built-in task as a worker",
-            main_options=("--join", "--name", "--split-data", "--exit-on-finish", "--max-bandwidth", "--task"),
+        "join": Command(
+            "add this machine to a run",
+            main_options=("--name", "--split-data", "--exit-on-finish", "--max-bandwidth", "--task"),
             examples=(
-                "loscar worker --join loscar://... -- python train.py",
-                "loscar worker --join loscar://... --task digits",
+                "loscar join loscar://... -- python train.py",
+                "loscar join loscar://... --task digits",
             ),
-            arguments="[OPTIONS] (-- COMMAND | --task NAME)",
+            arguments="[JOIN_URL] [OPTIONS] (-- COMMAND | --task NAME)",
         ),
         "status": Command(
             "show progress, workers and throughput",
-            main_options=("--join", "--watch", "--verbose", "--json"),
-            examples=("loscar status --join loscar://... --watch",),
+            main_options=("--watch", "--verbose", "--json"),
+            examples=("loscar status loscar://... --watch",),
+            arguments="[JOIN_URL] [OPTIONS]",
         ),
         "fetch": Command(
             "download the current global model",
-            main_options=("--join", "--output", "--config-from", "--json"),
-            examples=("loscar fetch --join loscar://... --output model.safetensors",),
+            main_options=("--output", "--config-from", "--json"),
+            examples=("loscar fetch loscar://... --output model.safetensors",),
+            arguments="[JOIN_URL] [OPTIONS]",
         ),
         "stop": Command(
             "finish the run on all workers",
-            main_options=("--join",),
-            examples=("loscar stop --join loscar://...",),
+            main_options=(),
+            examples=("loscar stop loscar://...",),
+            arguments="[JOIN_URL] [OPTIONS]",
         ),
     },
     "setup": {
@@ -81,8 +84,9 @@ COMMAND_GROUPS = {
         ),
         "doctor": Command(
             "check the installation and the connection",
-            main_options=("--join", "--listen", "--task", "--json"),
-            examples=("loscar doctor --join loscar://...",),
+            main_options=("--listen", "--task", "--json"),
+            examples=("loscar doctor loscar://...",),
+            arguments="[JOIN_URL] [OPTIONS]",
         ),
         "invite": Command(
             "create or revoke join URLs",
@@ -133,8 +137,9 @@ COMMAND_GROUPS = {
         ),
         "loadtest": Command(
             "measure how many workers a server can handle",
-            main_options=("--workers", "--params", "--density", "--link", "--limit", "--join", "--json"),
+            main_options=("--workers", "--params", "--density", "--link", "--limit", "--json"),
             examples=("loscar loadtest --workers 8,32 --params 1M",),
+            arguments="[JOIN_URL] [OPTIONS]",
         ),
         "evaluate": Command(
             "evaluate a saved model on a task's test data",

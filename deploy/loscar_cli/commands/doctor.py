@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import importlib.util
-import os
 import re
 import shutil
 import sys
@@ -40,7 +39,7 @@ class CheckWarning(Exception):
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("--server", metavar="HOST:PORT", help="check that this server is reachable")
+    options.add_server_address(parser)
     parser.add_argument("--listen", metavar="HOST:PORT", help="check that a server can listen on this address")
     parser.add_argument("--task", help="check that this task and its data can be loaded")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory with the task's data")
@@ -72,6 +71,8 @@ def run(args: Namespace) -> int:
 
 def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     """Yield the name and function of each check that the command line requests."""
+    from loscar_proto.rpc.address import find_default_server
+
     security = options.read_client_security(args)
     yield (
         "loscar",
@@ -81,7 +82,7 @@ def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     yield "torch", check_torch
     if args.listen is not None:
         yield "listen", lambda: check_listen_address(args.listen)
-    if args.server is not None or os.environ.get("LOSCAR_JOIN"):
+    if args.server is not None or find_default_server() is not None:
         yield "server", lambda: check_server(args.server, security)
     if args.task is not None:
         yield "task", lambda: check_task(args.task, args.data_dir)
@@ -143,7 +144,7 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
         run = f"run {reply.run_name}, {reply.phase}, round {reply.round}, {len(reply.members)} members"
         return f"{address} replied in {elapsed_s * 1000:.0f} ms: {run}"
 
-    address = parse_server(target, "--server")
+    address = parse_server(target)
     return asyncio.run(query_status())
 
 

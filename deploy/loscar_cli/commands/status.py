@@ -12,7 +12,6 @@ from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.strict_json import print_json_text
 from loscar_core.errors import ConfigError, ConnectError
-from loscar_core.options import DEFAULT_SERVER
 
 if TYPE_CHECKING:
     from loscar_proto.rpc.admin_client import AdminClient
@@ -21,9 +20,7 @@ REFRESH_S = 1.0
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument(
-        "--server", metavar="HOST:PORT", help=f"server address (default: LOSCAR_JOIN, else {DEFAULT_SERVER})"
-    )
+    options.add_server_address(parser)
     parser.add_argument("--watch", action="store_true", help="update the status until the run finishes")
     parser.add_argument("--verbose", action="store_true", help="also show protocol details, such as rounds and latency")
     options.add_json_option(parser)
@@ -46,7 +43,7 @@ def run(args: Namespace) -> int:
     check_trackers(args.report_to or ())
 
     async def show() -> None:
-        async with AdminClient(parse_server(args.server, "--server"), options.read_client_security(args)) as client:
+        async with AdminClient(parse_server(args.server), options.read_client_security(args)) as client:
             await (_watch if args.watch else _print_once)(client, args)
 
     event_loops.run(show())

@@ -23,7 +23,7 @@ def run(args: Namespace) -> int:
         async with AdminClient(server, options.read_client_security(args)) as client:
             await client.stop("loscar stop")
 
-    server = parse_servers(args.server, "--server")[0]  # The first of a run's servers decides when it ends.
+    server = parse_servers(args.server)[0]  # The first of a run's servers decides when it ends.
     event_loops.run(stop())
     print("the run will stop after the current round")
     return 0

@@ -24,7 +24,8 @@ async def fetch(
     """Download the global model of the last committed round, save it, and print a summary. Return the exit code.
 
     Args:
-        servers: Value of `--server`. The models of several shards are concatenated, each as of its own last round.
+        servers: The servers, in the syntax of `parse_servers`. The models of several shards are concatenated,
+            each as of its own last round.
         security: Token and TLS settings of the client.
         output: File to replace atomically, or the directory to write with `config_from`.
         config_from: Directory or Hugging Face Hub model whose configuration is used to export for `from_pretrained`.
@@ -37,7 +38,7 @@ async def fetch(
         RunMismatchError: If the servers are not the shards of one run, in order.
         ResourceError: If writing the model fails.
     """
-    shards = parse_servers(servers, "--server")
+    shards = parse_servers(servers)
     save = save_model
     if config_from is not None:
         from loscar_cli.export.huggingface import resolve_config_directory, save_pretrained

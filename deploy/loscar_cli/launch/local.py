@@ -265,7 +265,7 @@ class LocalRun:
         for name, options, target in zip(self._plan.worker_names, self._plan.workers, targets, strict=True):
             worker_options = replace(options, servers=target)
             settings = {**to_settings(worker_options), "task": options.task, "output": str(run_dir.path)}
-            self._workers.append(await self._children.start("loscar_cli worker", settings, run_dir.log(name)))
+            self._workers.append(await self._children.start("loscar_cli join", settings, run_dir.log(name)))
 
     async def _start_evaluator(self, address: str) -> None:
         if self._plan.eval_every:

@@ -20,7 +20,7 @@ log = logging.getLogger("loscar")
 
 COMMAND_OPTIONS = ("server", "name", "slot", "local_steps", "sync_interval", "overlap_steps", "metadata")
 NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
-"""Worker options that also apply to `loscar worker -- COMMAND`, as arguments of `join` and of `NetworkOptions`."""
+"""Worker options that also apply to `loscar join -- COMMAND`, as arguments of `join` and of `NetworkOptions`."""
 
 
 def run_command(args: Namespace) -> int:
@@ -37,6 +37,7 @@ def run_command(args: Namespace) -> int:
     from loscar._attach.script_report import FinalModelRecord
     from loscar_cli.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
     from loscar_cli.script_result import log_final_model, resolve_model_path
+    from loscar_proto.rpc.address import find_default_server
     from loscar_proto.system.claims import try_claim
     from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
     from loscar_proto.system.signals import ShutdownSignalHandler
@@ -79,7 +80,7 @@ def run_command(args: Namespace) -> int:
         }
         environment |= {
             "GRPC_ENABLE_FORK_SUPPORT": "0",
-            "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", DEFAULT_SERVER),
+            "LOSCAR_JOIN": servers or find_default_server() or DEFAULT_SERVER,
         }
         if (token := options.read_token(args)) is not None:
             environment["LOSCAR_TOKEN"] = token

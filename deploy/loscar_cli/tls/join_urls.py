@@ -110,7 +110,7 @@ def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str
 
 def format_join_help(join_url: str) -> str:
     """Return instructions for joining from another machine, with each command on its own line for easy copying."""
-    command = shlex.join(["loscar", "worker", "--join", join_url, "--", "python", "train.py"])
+    command = shlex.join(["loscar", "join", join_url, "--", "python", "train.py"])
     api_call = f'loscar.join("{join_url}", model)'
     note = format_private_address_note(join_url)
     instructions = (
@@ -149,10 +149,10 @@ def format_connection_help(listening: str, security: ServerSecurity) -> tuple[st
     """Return the client options needed to reach the server, with placeholders for secrets, and a remark on them."""
     if isinstance(security.token, JoinUrlIssuer):
         return (
-            "--join JOIN_URL",
+            "JOIN_URL",
             f"To print the join URL, run {_invite_command(security.token)} on the server's machine.",
         )
-    options = ["--server", advertised_addresses(listening, None)]
+    options = [advertised_addresses(listening, None)]
     if security.certificate is not None:
         options += ["--tls-ca", "ca.pem"]
     if security.token is not None:

@@ -21,11 +21,13 @@ DEFAULT_SERIES_ROUNDS = "50"
 def add_arguments(parser: ArgumentParser) -> None:
     from loscar_lab.loadtest.options import LoadTestOptions
 
+    text = "use this fresh server, started with --min-workers N on a private network, instead of starting one"
+    parser.add_argument("server", nargs="?", metavar="JOIN_URL", help=text)
     text = "number of synthetic workers, all in this process; several numbers are tested in turn"
     parser.add_argument("--workers", metavar="N[,N…]", default="16", help=text)
     text = "report the largest worker count for which 95 %% of the rounds take less than this"
     parser.add_argument("--limit", metavar="TIME", help=text)
-    options.add_dataclass_options(parser, LoadTestOptions, exclude=("workers",))
+    options.add_dataclass_options(parser, LoadTestOptions, exclude=("workers", "server"))
     options.add_json_option(parser)
     options.add_client_security(parser)
 
@@ -48,7 +50,7 @@ def run(args: Namespace) -> int:
     ]
     plans = [LoadTestOptions(**fields) for fields in sorted(values, key=lambda fields: fields["workers"])]
     if args.server is not None and len(plans) > 1:
-        raise ConfigError("--server allows only one value of --workers: each number needs a fresh server")
+        raise ConfigError("a given server allows only one value of --workers: each number needs a fresh server")
     if find_spec("psutil") is None and args.server is None:
         print(f"the server's CPU and memory are not measured without psutil; {install_hint('lab')}", file=sys.stderr)
     results = event_loops.run(run_load_tests(plans, options.read_client_security(args), limit_s))

@@ -22,12 +22,7 @@ class LoadTestOptions:
     link: LinkSpec = option(
         LinkSpec(), "emulated link between each worker and the server", "SPEC", parse=LinkSpec.parse
     )
-    server: str | None = option(
-        None,
-        "use this fresh server, on this machine or a private network, instead of starting one; start it with "
-        "--min-workers N so that it waits for all workers",
-        "HOST:PORT",
-    )
+    server: str | None = option(None, "join URL or address of a fresh server; None starts a server")
 
     def __post_init__(self) -> None:
         if self.selection in TOP_K_SELECTIONS:

@@ -56,15 +56,15 @@ NO_BUFFERS = np.empty(0, np.float32)
 
 def check_private_address(server: str) -> None:
     """Raise ConfigError if `server` has a public address, so that a load test cannot flood someone else's server."""
-    host, port = parse_address(parse_server(server, "--server"), "--server")
+    host, port = parse_address(parse_server(server, "server"), "server")
     try:
         addresses = {str(entry[4][0]) for entry in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
     except OSError as error:
-        raise ConfigError(f"--server {server}: {error.strerror or error}") from None
+        raise ConfigError(f"server {server}: {error.strerror or error}") from None
     public = [text for text in sorted(addresses) if not ipaddress.ip_address(text.partition("%")[0]).is_private]
     if public:
         raise ConfigError(
-            f"--server {server} is {public[0]}, a public address: load tests are limited to private networks"
+            f"server {server} is {public[0]}, a public address: load tests are limited to private networks"
         )
 
 
@@ -211,7 +211,7 @@ class LoadTest:
                 if self.options.server is None:
                     address = await self._start_server(children, Path(scratch))
                 else:
-                    address = parse_server(self.options.server, "--server")
+                    address = parse_server(self.options.server, "server")
                 await self._run_workers(await self._start_links(address, children, Path(scratch)))
             finally:
                 await children.stop_all()
@@ -243,7 +243,7 @@ class LoadTest:
         options = self.options
         if options.link == LinkSpec():
             return [address] * options.workers
-        host, port = parse_address(address, "--server")
+        host, port = parse_address(address, "server")
         settings = {"host": host, "port": port, "link": str(options.link), "workers": options.workers}
         _, ports = await _start_child(
             children, "loscar_lab.loadtest.link_emulator_process", settings, directory / "links.log"

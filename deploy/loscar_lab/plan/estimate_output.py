@@ -62,20 +62,20 @@ def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[s
     if timeout_s is not None:
         options.append(f"--round-timeout={timeout_s:g}s")
     host, _, port = command_options.server.rpartition(":")
-    listen, connect = ["--listen", command_options.server], ["--server", command_options.server]
+    listen, connect = ["--listen", command_options.server], command_options.server
     if host not in ("127.0.0.1", "localhost", "[::1]"):
-        listen, connect = ["--listen", f"0.0.0.0:{port}"], ["--join", JOIN_URL_PLACEHOLDER]
+        listen, connect = ["--listen", f"0.0.0.0:{port}"], JOIN_URL_PLACEHOLDER
         listen += [] if host == "0.0.0.0" else ["--advertise", host]
     count = str(plan.scenario.workers)
     server = ["loscar", "server", *listen, "--min-workers", count, *options]
-    worker = ["loscar", "worker", *connect, "--task", command_options.task, "--num-partitions", count]
+    worker = ["loscar", "join", connect, "--task", command_options.task, "--num-partitions", count]
     slots = [[*worker, "--name", f"w{i}", "--slot", str(i)] for i in range(plan.scenario.workers)]
     local_run = ["loscar", "run", "--task", command_options.task, "--workers", count, "--link", command_options.link]
     local_run += ["--step-time", command_options.step_time, "--slowdown", command_options.slowdown, *options]
     return {
         "server": shlex.join(server),
         "workers": [shlex.join(w) for w in slots],
-        "loop": _TRAINING_LOOP.format(address=connect[1]),
+        "loop": _TRAINING_LOOP.format(address=connect),
         "try": shlex.join(local_run),
     }
 

@@ -14,14 +14,14 @@ from loscar_core.options import DEFAULT_SERVER
 from loscar_proto.rpc.join_url import (
     SCHEME,
     JoinUrl,
+    JoinUrlIssuer,
     is_join_url,
 )
 from loscar_proto.system.files import read_user_text
 from loscar_proto.system.sockets import describe_os_error
 
-SERVERS_METAVAR = "HOST:PORT[;…]"
-SERVERS_HELP = f"server address; separate shards with ; (default: LOSCAR_JOIN, else {DEFAULT_SERVER})"
-"""Describes the syntax of `parse_servers` to the user of a command."""
+LAUNCH_DIR = Path(".loscar")
+"""Directory in which `loscar launch` keeps its credentials and runs by default."""
 
 
 def parse_address(text: str, option: str) -> tuple[str, int]:
@@ -49,15 +49,15 @@ def parse_servers(servers: str | None, option: str = "server") -> tuple[str, ...
     """Parse the servers of a run, one per shard and separated by semicolons. A server is HOST:PORT or a join URL.
 
     Args:
-        servers: Server list, or `@FILE` to read a join URL from a file. None selects the environment variable
-            `LOSCAR_JOIN`, or `DEFAULT_SERVER` if it is not set.
+        servers: Server list, or `@FILE` to read a join URL from a file. None selects the result of
+            `find_default_server`, or else `DEFAULT_SERVER`.
         option: Name of the option that supplied the list, for error messages.
 
     Raises:
         ConfigError: The list contains a malformed address.
     """
     if servers is None:
-        servers = os.environ.get("LOSCAR_JOIN") or DEFAULT_SERVER
+        servers = find_default_server() or DEFAULT_SERVER
         option = "LOSCAR_JOIN"
     if not isinstance(servers, str):
         raise ConfigError(f"{option} must be a string, got {type(servers).__name__}")
@@ -66,7 +66,13 @@ def parse_servers(servers: str | None, option: str = "server") -> tuple[str, ...
     return tuple(_parse_server(server.strip(), option) for server in servers.split(";"))
 
 
-def parse_server(server: str | None, option: str) -> str:
+def find_default_server() -> str | None:
+    """Return `LOSCAR_JOIN`, or else `@FILE` for the run that was launched in this directory, or else None."""
+    local_url = LAUNCH_DIR / JoinUrlIssuer.LOCAL_URL_FILE
+    return os.environ.get("LOSCAR_JOIN") or (f"@{local_url}" if local_url.exists() else None)
+
+
+def parse_server(server: str | None, option: str = "server") -> str:
     """Parse a server list like `parse_servers`, and return its only server. Raises `ConfigError` if it has several."""
     first, *others = parse_servers(server, option)
     if others:

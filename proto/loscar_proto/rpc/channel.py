@@ -42,8 +42,8 @@ HANDSHAKE_TIMEOUT_S = 10.0
 
 TERMINATING_PROXY_HINT = (
     "a join URL needs TLS from end to end. Let the proxy pass TCP through; if it routes by TLS server name, that name "
-    f"is `{CERTIFICATE_HOSTNAME}`. Or start the server with --insecure --token-file FILE, and connect with "
-    "--server HOST:PORT --token-file FILE --tls-ca system"
+    f"is `{CERTIFICATE_HOSTNAME}`. Or start the server with --insecure --token-file FILE, and connect to "
+    "HOST:PORT with --token-file FILE --tls-ca system"
 )
 
 MAX_MESSAGE_BYTES = 4 << 20

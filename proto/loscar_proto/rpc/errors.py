@@ -26,12 +26,12 @@ _TRANSIENT_CODES = {
     grpc.StatusCode.OK,
 }
 TLS_HINT = (
-    "if the server uses TLS, pass its join URL with --join, or add --tls-ca. Behind a proxy or a tunnel, check "
-    "that the server runs, and add --tls-ca system if the proxy terminates TLS"
+    "if the server uses TLS, pass its join URL in place of its address, or add --tls-ca. Behind a proxy or a tunnel, "
+    "check that the server runs, and add --tls-ca system if the proxy terminates TLS"
 )
 UNTRUSTED_HINT = (
     "pass --tls-ca system for a certificate from a public CA, or else the CA's file. A proxy must also send its "
-    "intermediate certificates. A server that prints a join URL needs --join"
+    "intermediate certificates. A server that prints a join URL needs that URL"
 )
 _RENEW_HINT = "check this machine's clock, and the certificate of the server or of the proxy that terminates TLS"
 _TLS_FAILURES = {

@@ -101,7 +101,9 @@ class JoinUrlIssuer:
     """The server's certificate, followed by its private key."""
     ADDRESSES_FILE = "join-urls.addresses"
     """Comma-separated addresses at which other machines reach the server."""
-    LOCAL_URL_FILE = "join-url"
+    URL_FILE = "join-url"
+    """The server's default join URL, for other machines."""
+    LOCAL_URL_FILE = "local-url"
     """A join URL for the server's own machine, from which the public addresses may be unreachable."""
     REVOKED_FILE = "join-urls.revoked"
     """Names of the revoked join URLs, one per line."""
@@ -144,7 +146,7 @@ class JoinUrlIssuer:
         return f"{SCHEME}{addresses}/{self._fingerprint}.{token}"
 
     def set_addresses(self, addresses: str, local_address: str) -> None:
-        """Record the server's addresses for future join URLs, and write the join URL for local clients.
+        """Record the server's addresses for future join URLs, and write the files with its own join URLs.
 
         Args:
             addresses: HOST:PORT[,HOST:PORT…] at which other machines reach the server.
@@ -152,8 +154,12 @@ class JoinUrlIssuer:
         """
         write_atomic(self._directory / self.ADDRESSES_FILE, addresses)
         token = sign_token(self._secret, _LOCAL_NAME, 0)
-        with open_atomic(self._directory / self.LOCAL_URL_FILE, mode=0o600) as file:
-            file.write(f"{SCHEME}{local_address}/{self._fingerprint}.{token}\n".encode())
+        self._write_url(self.URL_FILE, self.issue())
+        self._write_url(self.LOCAL_URL_FILE, f"{SCHEME}{local_address}/{self._fingerprint}.{token}")
+
+    def _write_url(self, file_name: str, url: str) -> None:
+        with open_atomic(self._directory / file_name, mode=0o600) as file:
+            file.write(f"{url}\n".encode())
 
     def _default_name(self) -> str:
         revoked = self.read_revoked_names()
@@ -186,6 +192,7 @@ class JoinUrlIssuer:
             raise error.with_hint(f"the names of the valid join URLs are {', '.join(valid)}")
         with open_to_append(self._directory / self.REVOKED_FILE) as file:
             append_lines(file, f"{name}\n")
+        self._write_url(self.URL_FILE, self.issue())  # Revoking the default URL makes another one the default.
 
     async def verify_token(self, token: str) -> bool:
         """Return whether this server signed the token.

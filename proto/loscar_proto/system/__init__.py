@@ -13,5 +13,5 @@ def require_unix(feature: str) -> None:
     """Raise `ConfigError` on native Windows. `feature` names what cannot work there, such as "`loscar server`"."""
     if sys.platform == "win32":
         raise ConfigError(f"{feature} needs Linux, macOS or WSL 2; it does not run on native Windows").with_hint(
-            "run it in WSL 2 or on another machine; `loscar worker`, `status`, `fetch` and `stop` work here"
+            "run it in WSL 2 or on another machine; `loscar join`, `status`, `fetch` and `stop` work here"
         )

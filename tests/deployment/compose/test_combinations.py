@@ -86,7 +86,7 @@ def test_overlay_combination_is_consistent(
         assert result.returncode == 0, result.stderr
         words = result.stdout.splitlines()[-1].split()
         assert ("--metrics" in words) == ("monitoring" in chosen)
-        addresses = words[words.index("--server") + 1].split(";")
+        addresses = words[words.index("--name") + 2].split(";")
         if "links" in chosen:
             assert addresses == [f"127.0.0.1:{50061 + i}" for i in range(len(servers))]
             targets = re.findall(r"^loscar link .* --to (\S+)$", result.stderr, re.MULTILINE)

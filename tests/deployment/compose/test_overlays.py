@@ -49,7 +49,7 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
         assert stack.execute(stack.container(service), "loscar-health", "server").returncode == 0
         assert metric_values(stack, service, "loscar_server_round")[0] > 0
     servers = "server:50051;shard:50051"
-    fetch = f"loscar fetch --server '{servers}' $LOSCAR_SECURITY --output /tmp/model.safetensors --json"
+    fetch = f"loscar fetch '{servers}' $LOSCAR_SECURITY --output /tmp/model.safetensors --json"
     result = stack.execute(stack.container("worker"), "sh", "-c", fetch)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["bytes"] > 0

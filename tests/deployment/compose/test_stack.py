@@ -197,7 +197,7 @@ def delayed_packets(stack: Stack, container: str) -> Iterator[None]:
 
 def response_time_ms(stack: Stack, container: str) -> int:
     """Return the server's response time in milliseconds, measured from inside the container."""
-    result = stack.execute(container, "loscar", "doctor", "--server", "server:50051", "--insecure", "--json")
+    result = stack.execute(container, "loscar", "doctor", "server:50051", "--insecure", "--json")
     [text] = [f["text"] for f in json.loads(result.stdout) if f["check"] == "server"]
     match = re.search(r"replied in (\d+) ms", text)
     assert match is not None, text

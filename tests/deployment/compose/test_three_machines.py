@@ -119,7 +119,7 @@ def test_documented_commands_train_on_three_machines(machines: dict[str, Machine
                 hub.stack.wait_until_healthy("server")
     server = hub.stack.container("server")
     model = hub.directory / "old.safetensors"
-    command = [sys.executable, "-m", "loscar_cli", "worker", "--join", "@join-url", "--name", "old", "--threads", "1"]
+    command = [sys.executable, "-m", "loscar_cli", "join", "@join-url", "--name", "old", "--threads", "1"]
     with subprocess.Popen(
         [*command, "--task", "digits", "--save-model", str(model)],
         cwd=hub.directory,

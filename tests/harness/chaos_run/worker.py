@@ -16,7 +16,6 @@ from loscar._runner.process import run_worker
 from loscar.session import Session
 from loscar_cli import log_format, options
 from loscar_cli.launch.processes import exit_with_parent
-from loscar_cli.options import expand_config_file
 from loscar_core.errors import LoscarError
 
 
@@ -45,7 +44,7 @@ def main() -> int:
     parser.add_argument("--exit-with-parent", action="store_true")
     log_format.configure("info", log_format.default_format())
     try:
-        args = parser.parse_args(expand_config_file(["worker", *sys.argv[1:]])[1:])
+        args = parser.parse_args([*options.to_arguments(options.read_config_file(sys.argv[1:])), *sys.argv[1:]])
         if args.exit_with_parent:
             exit_with_parent()
         return run(WorkerOptions(**options.read_dataclass_options(WorkerOptions, args)), args.folder)

@@ -35,7 +35,7 @@ from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.process import ServerOptions, ServerProcess
 
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
+WORKER = ["join", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
 FILES = ["/", "/page.js", "/page.css"]
 
 
@@ -119,7 +119,7 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
     server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
     url = json.loads(server.out)["dashboard"]
     assert get_state(url)["summary"]["workers"] == "none; training starts with 2"
-    workers = [processes.loscar(*WORKER, "--server", server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
+    workers = [processes.loscar(*WORKER, server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
 
     def reported() -> dict[str, Any] | None:
         state = get_state(url)
@@ -177,13 +177,13 @@ def test_connection_help_lists_options_without_secrets(tmp_path: Path) -> None:
     options, remark = format_connection_help(
         "0.0.0.0:1", ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)
     )
-    assert options == "--join JOIN_URL"
+    assert options == "JOIN_URL"
     assert remark.endswith(f"loscar invite {tmp_path} on the server's machine.")
     assert format_connection_help("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path)) == (
-        "--server 10.1.2.3:5 --tls-ca ca.pem --token-file token", ""
+        "10.1.2.3:5 --tls-ca ca.pem --token-file token", ""
     )  # fmt: skip
     options, remark = format_connection_help("127.0.0.1:5", ServerSecurity())
-    assert options == "--server 127.0.0.1:5"
+    assert options == "127.0.0.1:5"
     assert "through a tunnel" in remark
 
 

@@ -112,7 +112,7 @@ def test_server_check_reports_status_or_cause_of_failure(
     good = pki / "good"
     pair = ["--tls-cert", str(good / "server.pem"), "--tls-key", str(good / "server-key.pem")]
     server = processes.server(*token_flags("right"), *pair)
-    server_flags = ["--server", server.address, "--tls-ca", good / "ca.pem"]
+    server_flags = [server.address, "--tls-ca", good / "ca.pem"]
     finding = run_check("server", *server_flags, *token_flags("right"))
     assert finding["state"] == "ok"
     assert f"run {server.run_id[:8]}, waiting, round 0, 0 members" in finding["text"]
@@ -120,20 +120,20 @@ def test_server_check_reports_status_or_cause_of_failure(
         ([*server_flags, *token_flags("wrong")], 11, "wrong token"),
         (server_flags, 11, "requires a token"),
         (
-            ["--server", server.address, "--tls-ca", pki / "other" / "ca.pem"],
+            [server.address, "--tls-ca", pki / "other" / "ca.pem"],
             11,
             "is not trusted by --tls-ca or the join URL",
         ),
-        (["--server", server.address], 4, "it may require TLS"),
-        (["--server", "127.0.0.1:1"], 4, "Connection refused"),
-        (["--server", "no-such-host.invalid:1"], 4, "the host name cannot be resolved"),
-        (["--server", "nonsense"], 3, "expected HOST:PORT"),
+        ([server.address], 4, "it may require TLS"),
+        (["127.0.0.1:1"], 4, "Connection refused"),
+        (["no-such-host.invalid:1"], 4, "the host name cannot be resolved"),
+        (["nonsense"], 3, "expected HOST:PORT"),
     ):
         finding = run_check("server", *flags)
         assert finding["exit_code"] == code, finding
         assert message in finding["text"]
     monkeypatch.setattr("loscar_proto.rpc.admin_client.CALL_TIMEOUT_S", 0.5)
-    silent = run_check("server", "--server", f"127.0.0.1:{taken_port}")
+    silent = run_check("server", f"127.0.0.1:{taken_port}")
     assert silent["exit_code"] == 4
     monkeypatch.setattr(doctor, "PROTOCOL_VERSION", 99)
     other = run_check("server", *server_flags, *token_flags("right"))
@@ -169,7 +169,7 @@ def test_task_and_output_directory_checks(run_check: RunCheck, tmp_path: Path, m
 def test_exit_status_is_that_of_first_failure(
     capsys: pytest.CaptureFixture[str], taken_port: int, tmp_path: Path
 ) -> None:
-    flags = ["--listen", f"127.0.0.1:{taken_port}", "--server", "127.0.0.1:1", "--task", "nothing"]
+    flags = ["--listen", f"127.0.0.1:{taken_port}", "127.0.0.1:1", "--task", "nothing"]
     assert main(["doctor", *flags]) == 10
     states = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
     assert states.count("failed") == 3

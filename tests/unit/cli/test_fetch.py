@@ -25,9 +25,7 @@ pytestmark = pytest.mark.timeout(180)
 
 
 def train(processes: Processes, server: Server, *flags: str) -> Process:
-    return processes.loscar(
-        "worker", "--server", server.address, "--task", TASK, "--step-time", "2ms", *flags, cwd=HARNESS
-    )
+    return processes.loscar("join", server.address, "--task", TASK, "--step-time", "2ms", *flags, cwd=HARNESS)
 
 
 def fetch(processes: Processes, *arguments: str) -> Process:
@@ -41,17 +39,17 @@ def test_fetch_downloads_model_from_running_server(processes: Processes, tmp_pat
     flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", *token_flags("t"), "--linger", "1h"]
     server = processes.server(*flags)
     train(processes, server, *token_flags("t")).wait_for_output("joined run")
-    rejected = fetch(processes, "--server", server.address, "--output", str(tmp_path / "no"))
+    rejected = fetch(processes, server.address, "--output", str(tmp_path / "no"))
     assert rejected.wait() == 11, rejected.err
     assert not (tmp_path / "no").exists()
 
-    options = ("--server", server.address, *token_flags("t"), "--json", "--output")
+    options = (server.address, *token_flags("t"), "--json", "--output")
     rounds = []
     for name in ("first.safetensors", "second.safetensors"):
         goal = rounds[-1] if rounds else 0
 
         def round_advanced(goal: int = goal) -> bool:
-            status = processes.loscar("status", "--server", server.address, *token_flags("t"), "--json")
+            status = processes.loscar("status", server.address, *token_flags("t"), "--json")
             assert status.wait() == 0, status.err
             return int(json.loads(status.out)["round"]) > goal
 
@@ -70,7 +68,7 @@ def test_fetch_downloads_model_from_running_server(processes: Processes, tmp_pat
     assert "1.running_mean" in first, "the model must include its buffers"
     assert any((first[name] != second[name]).any() for name in first)
 
-    process = fetch(processes, "--server", server.address, *token_flags("t"), "--output", str(tmp_path / "text"))
+    process = fetch(processes, server.address, *token_flags("t"), "--output", str(tmp_path / "text"))
     assert process.out.startswith(f"{tmp_path / 'text'}: ")
     assert f"of run {server.run_id[:8]} at 1:" in process.out
 
@@ -84,7 +82,7 @@ def test_final_model_matches_worker_model_and_can_be_evaluated(processes: Proces
     worker = train(processes, server, "--save-model", str(worker_model))
     assert worker.wait() == 0, worker.err
     assert status_of(server.address).phase == "finished"
-    process = processes.loscar("fetch", "--server", server.address, "--json", cwd=tmp_path)
+    process = processes.loscar("fetch", server.address, "--json", cwd=tmp_path)
     assert process.wait() == 0, process.err
     assert json.loads(process.out)["phase"] == "finished"
     assert (tmp_path / "model.safetensors").read_bytes() == worker_model.read_bytes()
@@ -99,13 +97,13 @@ def test_final_model_matches_worker_model_and_can_be_evaluated(processes: Proces
 
 def test_fetch_fails_cleanly_without_model_or_server(processes: Processes, tmp_path: Path) -> None:
     server = processes.server()
-    process = fetch(processes, "--server", server.address, "--output", str(tmp_path / "m"))
+    process = fetch(processes, server.address, "--output", str(tmp_path / "m"))
     assert process.wait() == 22
     assert "this server has no model yet" in process.err
     assert "Traceback" not in process.err
     server.signal(signal.SIGKILL)
     server.wait()
-    process = fetch(processes, "--server", server.address, "--output", str(tmp_path / "m"))
+    process = fetch(processes, server.address, "--output", str(tmp_path / "m"))
     assert process.wait() == 4, process.err
     assert not list(tmp_path.glob("m*"))
 
@@ -125,7 +123,7 @@ def test_unwritable_output_is_named_in_error(processes: Processes, tmp_path: Pat
     worker = train(processes, server)
     worker.wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round is committed")
-    process = processes.loscar("fetch", "--server", server.address, "--output", out, cwd=tmp_path)
+    process = processes.loscar("fetch", server.address, "--output", out, cwd=tmp_path)
     assert process.wait() in (3, 21), process.err
     assert cause in process.err
     assert "Traceback" not in process.err
@@ -139,7 +137,7 @@ def test_full_disk_leaves_no_partial_file(processes: Processes, tmp_path: Path) 
     train(processes, server).wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round is committed")
     os.symlink(full, tmp_path / "model.safetensors.part")
-    process = fetch(processes, "--server", server.address, "--output", str(tmp_path / "model.safetensors"))
+    process = fetch(processes, server.address, "--output", str(tmp_path / "model.safetensors"))
     assert process.wait() == 21
     assert "cannot be written: No space left on device" in process.err
     assert not os.path.lexists(tmp_path / "model.safetensors.part")

@@ -20,7 +20,6 @@ from loscar_core.errors import ConfigError, ConnectError
 
 FIELDS = {"time", "level", "logger", "message", "role", "run", "run_id", "worker"}
 NO_SERVER_FLAGS = [
-    "--server",
     "127.0.0.1:1",
     "--task",
     "tiny_task:Tiny",
@@ -54,8 +53,8 @@ def test_every_log_line_names_run_and_worker(processes: Processes) -> None:
     server = processes.server(
         "--min-workers", "1", "--run-name", "logged", "--log-format", "json", "--log-level", "debug"
     )
-    flags = ["--server", server.address, "--task", "tiny_task:Tiny", "--name", "w0", "--step-time", "2ms"]
-    worker = processes.loscar("worker", *flags, "--log-format", "json", cwd=HARNESS)
+    flags = [server.address, "--task", "tiny_task:Tiny", "--name", "w0", "--step-time", "2ms"]
+    worker = processes.loscar("join", *flags, "--log-format", "json", cwd=HARNESS)
     worker.wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round >= 2, "rounds are committed")
     worker.signal(signal.SIGTERM)
@@ -94,7 +93,7 @@ def test_container_log_is_all_json_and_contains_no_join_url(processes: Processes
 
 def test_last_log_line_is_the_fatal_error(processes: Processes) -> None:
     run_id = "ab" * 16
-    worker = processes.loscar("worker", *NO_SERVER_FLAGS, "--run-name", run_id, "--log-format", "json", cwd=HARNESS)
+    worker = processes.loscar("join", *NO_SERVER_FLAGS, "--run-name", run_id, "--log-format", "json", cwd=HARNESS)
     assert worker.wait() == ConnectError.exit_code
     last = log_records(worker)[-1]
     assert last["level"] == "error"
@@ -110,11 +109,11 @@ def test_last_log_line_is_the_fatal_error(processes: Processes) -> None:
 
 @pytest.mark.slow
 def test_auto_format_is_text_on_terminal_and_json_elsewhere(processes: Processes) -> None:
-    elsewhere = processes.loscar("worker", *NO_SERVER_FLAGS, "--log-format", "auto", cwd=HARNESS)
+    elsewhere = processes.loscar("join", *NO_SERVER_FLAGS, "--log-format", "auto", cwd=HARNESS)
     master, slave = pty.openpty()
     try:
         on_terminal = subprocess.Popen(
-            [sys.executable, "-m", "loscar_cli", "worker", *NO_SERVER_FLAGS, "--log-format", "auto"],
+            [sys.executable, "-m", "loscar_cli", "join", *NO_SERVER_FLAGS, "--log-format", "auto"],
             cwd=HARNESS,
             stdin=subprocess.DEVNULL,
             stderr=slave,
@@ -135,16 +134,16 @@ def test_auto_format_is_text_on_terminal_and_json_elsewhere(processes: Processes
 
 
 def test_default_format_is_json_when_piped_and_invalid_format_is_rejected(processes: Processes) -> None:
-    piped = processes.loscar("worker", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="")
+    piped = processes.loscar("join", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="")
     assert piped.wait() == ConnectError.exit_code
     assert json.loads(piped.err.splitlines()[-1])["exit_code"] == ConnectError.exit_code
-    wrong = processes.loscar("worker", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="yaml")
+    wrong = processes.loscar("join", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="yaml")
     assert wrong.wait() == ConfigError.exit_code
     assert "LOSCAR_LOG_FORMAT=yaml" in wrong.err
 
 
 def test_text_format_prints_error_and_hint(processes: Processes) -> None:
-    worker = processes.loscar("worker", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="text")
+    worker = processes.loscar("join", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="text")
     assert worker.wait() == ConnectError.exit_code
     first, error, hint = worker.err.splitlines()
     assert " no server at 127.0.0.1:1 yet (" in first

@@ -13,7 +13,6 @@ from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.commands.run import read_run_plan
 from loscar_cli.main import build_parser, main
-from loscar_cli.options import expand_config_file
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
@@ -58,10 +57,10 @@ CHANGED: dict[type, dict[str, Any]] = {
 @pytest.mark.parametrize("cls", CHANGED)
 def test_options_round_trip_through_config_file(cls: type, tmp_path: Path) -> None:
     changed = replace(cls(), **CHANGED[cls])
-    command = "worker" if cls is WorkerOptions else "server"
+    command = "join" if cls is WorkerOptions else "server"
     file = tmp_path / "options.toml"
     file.write_text(tomli_w.dumps(options.to_settings(changed)), encoding="utf-8")
-    args = build_parser(command).parse_args(expand_config_file([command, "--config", str(file)]))
+    args = build_parser(command).parse_args([command, "--config", str(file)])
     read = options.read_dataclass_options(cls, args)
     assert read == {field.name: getattr(changed, field.name) for _, field, _ in iter_options(cls)}
     assert options.read_dataclass_options(cls, build_parser(command).parse_args([command])) == {
@@ -72,12 +71,50 @@ def test_options_round_trip_through_config_file(cls: type, tmp_path: Path) -> No
 def test_command_line_overrides_config_file(tmp_path: Path) -> None:
     file = tmp_path / "options.toml"
     file.write_text('density = 0.5\nreport-to = ["wandb", "tensorboard"]\ndownload = true\nseed = 3', encoding="utf-8")
-    args = build_parser("run").parse_args(
-        expand_config_file(["run", "--density", "0.25", f"--config={file}", "--json"])
-    )
+    args = build_parser("run").parse_args(["run", "--density", "0.25", f"--config={file}", "--json"])
     assert (args.density, args.seed, args.report_to) == ("0.25", "3", ["wandb", "tensorboard"])
     assert args.download
     assert args.json
+
+
+@pytest.mark.parametrize(
+    ("line", "server", "command"),
+    [
+        ("a:1 --name w -- python train.py", "a:1", "python train.py"),
+        ("--name w a:1 -- python train.py", "a:1", "python train.py"),
+        ("--name w -- python train.py", None, "python train.py"),
+        ("--name w a:1 --task digits", "a:1", ""),
+        (
+            "--name w -- env -- python --config none --help --name x",
+            None,
+            "env -- python --config none --help --name x",
+        ),
+        ("--config FILE -- python", "b:2", "python"),
+        ("--config FILE a:1 -- python", "a:1", "python"),
+    ],
+)
+def test_join_separates_address_options_and_command(
+    line: str, server: str | None, command: str, tmp_path: Path
+) -> None:
+    file = tmp_path / "options.toml"
+    file.write_text('server = "b:2"\nname = "w"', encoding="utf-8")
+    args = build_parser("join").parse_args(["join", *(str(file) if word == "FILE" else word for word in line.split())])
+    assert (args.server, args.name, args.command) == (server, "w", command.split())
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("worker -- python train.py", "unknown command 'worker' (did you mean join?)"),
+        ("join python train.py --epochs 3", "put `--` before the training command"),
+        ("join a:1 python train.py", "put `--` before the training command"),
+        ("join a:1 b:2 -- python train.py", "unrecognized arguments: b:2"),
+    ],
+)
+def test_malformed_join_line_is_explained(line: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(line.split())
+    assert message in capsys.readouterr().err
 
 
 def test_missing_or_invalid_config_file_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -99,10 +136,10 @@ def test_missing_or_invalid_config_file_is_rejected(tmp_path: Path, capsys: pyte
     [
         "server --join JOIN_URL",
         "server --join=JOIN_URL",
-        "worker JOIN_URL",
-        "worker --tokn SECRET",
-        "worker --log-level JOIN_URL",
-        "--join JOIN_URL worker",
+        "join JOIN_URL JOIN_URL",
+        "join --tokn SECRET",
+        "join --log-level JOIN_URL",
+        "--join JOIN_URL join",
         "JOIN_URL",
     ],
 )
@@ -119,7 +156,7 @@ def test_worker_requires_a_command_or_a_task(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LOSCAR_LOG_FORMAT", "text")
-    assert main(["worker", "--server", "127.0.0.1:1"]) == ConfigError.exit_code
+    assert main(["join", "127.0.0.1:1"]) == ConfigError.exit_code
     message, hint = capsys.readouterr().err.splitlines()
     assert message == "loscar: a worker needs a command or --task"
     assert "-- python train.py" in hint
@@ -130,7 +167,7 @@ def test_run_can_be_repeated_from_its_directory(method: str, tmp_path: Path) -> 
     first = build_parser("run").parse_args(["run", "--method", method, "--rounds", "3"])
     directory = RunDirectory(tmp_path)
     directory.write_options(first)
-    again = build_parser("run").parse_args(expand_config_file(["run", "--config", str(directory.config)]))
+    again = build_parser("run").parse_args(["run", "--config", str(directory.config)])
     assert read_run_plan(again).config == read_run_plan(first).config
 
 

@@ -33,7 +33,7 @@ from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
+WORKER = ["join", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
 RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)
 MEMBER = MemberStatus(
     name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, latency_s=0.5, local_steps=4,
@@ -243,7 +243,7 @@ async def _stop(address: str) -> None:
 @pytest.mark.slow
 def test_watch_reports_server_that_stops_responding(processes: Processes) -> None:
     server = processes.server("--min-workers", "2")
-    watcher = processes.loscar("status", "--server", server.address, "--watch")
+    watcher = processes.loscar("status", server.address, "--watch")
     watcher.wait_for_output("the run is waiting")
     server.popen.kill()
     assert watcher.wait() == 4
@@ -262,9 +262,9 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
         *run, "--linger", "5m", "--recovery-timeout", "0s"
     )  # The final round does not wait for the dead worker.
     names = ("w0", "w1")
-    workers = [processes.loscar(*WORKER, "--server", server.address, "--name", n, cwd=HARNESS) for n in names]
-    plain = processes.loscar("status", "--server", server.address, "--watch")
-    with Terminal("status", "--server", server.address, "--watch", "--verbose", columns=160, lines=50) as terminal:
+    workers = [processes.loscar(*WORKER, server.address, "--name", n, cwd=HARNESS) for n in names]
+    plain = processes.loscar("status", server.address, "--watch")
+    with Terminal("status", server.address, "--watch", "--verbose", columns=160, lines=50) as terminal:
         terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")
         workers[1].signal(signal.SIGKILL)
         terminal.read_until(r"w1 left: stream-closed, the connection broke")

@@ -133,10 +133,8 @@ def test_both_trackers_record_metrics_of_local_run(processes: Processes, tmp_pat
 @pytest.mark.slow
 def test_status_watch_reports_distributed_run_to_tracker(processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", "2", "--local-steps", "5", "--duration", "3s", "--linger", "5m")
-    workers = [
-        processes.loscar("worker", *TINY, "--server", server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)
-    ]
-    flags = ["--server", server.address, "--watch", "--report-to", "tensorboard", "--output", str(tmp_path / "out")]
+    workers = [processes.loscar("join", *TINY, server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
+    flags = [server.address, "--watch", "--report-to", "tensorboard", "--output", str(tmp_path / "out")]
     watcher = processes.loscar("status", *flags)
     assert watcher.wait() == 0, watcher.err
     assert [worker.wait() for worker in workers] == [0, 0]

@@ -101,8 +101,8 @@ def test_format_capacity_reports_largest_count_within_limit() -> None:
 def test_existing_server_can_be_measured(processes: Processes) -> None:
     token = token_flags("secret")
     server = processes.server("--min-workers", "4", "--density", "0.05", "--wire-dtype", "int8", *token)
-    result = result_of(loadtest(processes, "--server", server.address, *token, "--rounds", "10"))
-    status = processes.loscar("status", "--json", "--server", server.address, *token)
+    result = result_of(loadtest(processes, server.address, *token, "--rounds", "10"))
+    status = processes.loscar("status", "--json", server.address, *token)
     assert result_of(status)["bytes_in"] > 1000 * result["contributions"], "zeros must be sent at full size"
     assert result["rounds"] == 10
     assert result["server_cpu_ms_per_contribution"] is None
@@ -114,7 +114,7 @@ def test_existing_server_can_be_measured(processes: Processes) -> None:
 @pytest.mark.slow
 def test_run_that_ends_too_early_is_an_error(processes: Processes) -> None:
     server = processes.server("--min-workers", "4", "--density", "0.05", "--rounds", "5", "--final-round", "none")
-    process = loadtest(processes, "--server", server.address, "--rounds", "50")
+    process = loadtest(processes, server.address, "--rounds", "50")
     assert process.wait() == 20
     assert "the run ended after 5 rounds, before enough were measured" in process.err
     assert status_of(server.address).phase == "finished"
@@ -126,10 +126,10 @@ def test_run_that_ends_too_early_is_an_error(processes: Processes) -> None:
         (["--workers", "0"], "--workers"),
         (["--workers", "8,x"], "--workers must be an integer, got 'x'"),
         (["--limit", "0"], "--limit must be greater than 0, got '0'"),
-        (["--workers", "1,2", "--server", "127.0.0.1:1"], "each number needs a fresh server"),
+        (["--workers", "1,2", "127.0.0.1:1"], "each number needs a fresh server"),
         (["--workers", "5000"], "--workers must be at most 1024, got '5000'"),
-        (["--server", "8.8.8.8:50051"], "8.8.8.8, a public address: load tests are limited to private networks"),
-        (["--server", "nowhere"], "expected HOST:PORT"),
+        (["8.8.8.8:50051"], "8.8.8.8, a public address: load tests are limited to private networks"),
+        (["nowhere"], "expected HOST:PORT"),
         (["--selection", "best"], "--selection must be one of"),
         (["--selection", "topk"], "--selection topk: synthetic workers have no changes"),
         (["--density", "x"], "--density"),

@@ -62,16 +62,16 @@ def test_unimplemented_status_is_attributed_to_a_proxy() -> None:
     ],
 )
 def test_address_round_trips_through_text(text: str, host: str, port: int) -> None:
-    assert parse_address(text, "--server") == (host, port)
-    assert parse_address(format_address(host, port), "--server") == (host, port)
+    assert parse_address(text, "server") == (host, port)
+    assert parse_address(format_address(host, port), "server") == (host, port)
 
 
 @pytest.mark.parametrize(
     "text", ["", "nowhere", ":1", "host:", "host:x", "host:65536", "host:-1", "::1:50051", "[::1]", "host:٣", "[]:1"]
 )
 def test_invalid_address_error_names_option(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"^--server "):
-        parse_address(text, "--server")
+    with pytest.raises(ConfigError, match=r"^server "):
+        parse_address(text, "server")
 
 
 @pytest.mark.parametrize(

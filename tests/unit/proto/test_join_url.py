@@ -53,7 +53,7 @@ def test_join_urls_and_addresses_can_be_mixed(shards: list[tuple[str, str, str] 
 
 
 def test_formatted_join_url_does_not_contain_token() -> None:
-    join_url = parse_server(JOIN_URL, "--join")
+    join_url = parse_server(JOIN_URL, "server")
     assert f"{join_url} {join_url!r} {join_url:>50}".count(TOKEN) == 0
     assert copy.deepcopy(join_url).token == TOKEN  # type: ignore[attr-defined]
 
@@ -64,36 +64,36 @@ def test_truncated_join_url_is_rejected(start: int, missing: int) -> None:
     text = JOIN_URL[start : len(JOIN_URL) - missing]
     assume(text != JOIN_URL)
     with pytest.raises(ConfigError) as raised:
-        parse_servers(text, "--join")
+        parse_servers(text, "server")
     assert text[-10:] not in str(raised.value)
 
 
 @given(st.integers(0, len(JOIN_URL) - 1))
 def test_no_prefix_of_join_url_parses_as_server(length: int) -> None:
     with pytest.raises(ConfigError):
-        parse_servers(JOIN_URL[:length], "--join")
+        parse_servers(JOIN_URL[:length], "server")
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (f"{JOIN_URL}x", "--join: the join URL is incomplete: copy it from loscar:// to its end"),
+        (f"{JOIN_URL}x", "server: the join URL is incomplete: copy it from loscar:// to its end"),
         (JOIN_URL[:-1], "the join URL is incomplete"),
         (JOIN_URL.replace("anna", "a b"), "the join URL is incomplete"),
         (JOIN_URL.replace(".0.", ".01."), "the join URL is incomplete"),
         (JOIN_URL.replace(FINGERPRINT, FINGERPRINT[1:]), "the join URL is incomplete"),
-        (JOIN_URL.replace(":50051", ""), "--join 'server.example': expected HOST:PORT"),
-        (JOIN_URL.replace(":50051", ":50051,"), "--join '': expected HOST:PORT"),
+        (JOIN_URL.replace(":50051", ""), "server 'server.example': expected HOST:PORT"),
+        (JOIN_URL.replace(":50051", ":50051,"), "server '': expected HOST:PORT"),
         (JOIN_URL.replace("loscar:", "https:"), "the join URL is incomplete"),
         (JOIN_URL.replace("server.", "server.."), "server..example is not a valid host name"),
         ("https://server.example:50051", "expected HOST:PORT without https://"),
-        (f"{JOIN_URL};{JOIN_URL}", "--join: expected a single server"),
-        ("a:1,b:2", "--join 'a:1,b:2': expected a single HOST:PORT"),
+        (f"{JOIN_URL};{JOIN_URL}", "server: expected a single server"),
+        ("a:1,b:2", "server 'a:1,b:2': expected a single HOST:PORT"),
     ],
 )
 def test_invalid_join_urls_have_specific_errors(text: str, expected: str) -> None:
     with pytest.raises(ConfigError) as raised:
-        parse_server(text, "--join")
+        parse_server(text, "server")
     assert expected in str(raised.value)
 
 
@@ -101,23 +101,23 @@ def test_server_defaults_to_environment_variable(monkeypatch: pytest.MonkeyPatch
     monkeypatch.delenv("LOSCAR_JOIN", raising=False)
     assert parse_servers(None) == (DEFAULT_SERVER,)
     monkeypatch.setenv("LOSCAR_JOIN", JOIN_URL)
-    assert parse_server(None, "--server").token == TOKEN  # type: ignore[attr-defined]
-    assert parse_server("a:1", "--server") == "a:1"
+    assert parse_server(None, "server").token == TOKEN  # type: ignore[attr-defined]
+    assert parse_server("a:1", "server") == "a:1"
     monkeypatch.setenv("LOSCAR_JOIN", "nowhere")
     with pytest.raises(ConfigError, match="LOSCAR_JOIN 'nowhere': expected HOST:PORT"):
-        parse_servers(None, "--server")
+        parse_servers(None, "server")
 
 
 def test_join_url_can_be_read_from_file(tmp_path: Path) -> None:
     file = tmp_path / "join-url"
     with pytest.raises(ConfigError, match="join-url: No such file"):
-        parse_server(f"@{file}", "--join")
+        parse_server(f"@{file}", "server")
     for text in (JOIN_URL, format_join_help(JOIN_URL), f'{{"join": "{JOIN_URL}"}}'):
         file.write_text(text, encoding="utf-8")
-        assert parse_server(f"@{file}", "--join").token == TOKEN  # type: ignore[attr-defined]
+        assert parse_server(f"@{file}", "server").token == TOKEN  # type: ignore[attr-defined]
     file.write_text("nothing", encoding="utf-8")
     with pytest.raises(ConfigError, match="join-url: the file contains no join URL"):
-        parse_server(f"@{file}", "--join")
+        parse_server(f"@{file}", "server")
 
 
 # --- the issuer ---------------------------------------------------------------------------------------------

@@ -229,7 +229,7 @@ class AttachContext:
         others = _group_with_live_optimizers(optimizer)
         if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(
-                "start the script without `loscar worker`, or remove the script's own call to join the run"
+                "start the script without `loscar join`, or remove the script's own call to join the run"
             )
         if self._splitter is not None:
             self._splitter.require_shuffled_loader()

@@ -1,4 +1,4 @@
-"""Writes the run's final model to a file, in the process of `loscar worker -- COMMAND` that talks to the server.
+"""Writes the run's final model to a file, in the process of `loscar join -- COMMAND` that talks to the server.
 
 The values come from the worker's replica, so the script may do anything to its module after the run.
 """
@@ -24,8 +24,8 @@ class FinalModelWriter:
     Args:
         servers: The worker's connection to the run.
         path: The file to write or replace. If None, a new file is created in `directory`.
-        directory: The working directory of `loscar worker`.
-        report_dir: The directory in which `loscar worker` expects the result.
+        directory: The working directory of `loscar join`.
+        report_dir: The directory in which `loscar join` expects the result.
     """
 
     def __init__(self, servers: ServerGroup, path: Path | None, directory: Path, report_dir: Path) -> None:

@@ -1,4 +1,4 @@
-"""Attaches an entire process to a run, for `loscar worker ... -- COMMAND`."""
+"""Attaches an entire process to a run, for `loscar join ... -- COMMAND`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file through which a process of `loscar worker -- COMMAND` reports where the final model is. Needs no torch."""
+"""The file through which a process of `loscar join -- COMMAND` reports where the final model is. Needs no torch."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The worker process of `loscar worker --task`."""
+"""The worker process of `loscar join --task`."""

@@ -8,7 +8,6 @@ from pathlib import Path
 from loscar_core.errors import ConfigError
 from loscar_core.options import option
 from loscar_core.units import parse_bandwidth_limit
-from loscar_proto.rpc.address import SERVERS_HELP, SERVERS_METAVAR
 
 MAX_PROTOCOL_SLOTS = 1 << 32
 """Number of worker indices that the protocol can address. A server's own limit is --max-workers."""
@@ -16,7 +15,7 @@ MAX_PROTOCOL_SLOTS = 1 << 32
 
 @dataclass(frozen=True, slots=True)
 class WorkerOptions:
-    """The options of `loscar worker`. Fields that are declared with `option` are described by their help texts.
+    """The options of `loscar join`. Fields that are declared with `option` are described by their help texts.
 
     Attributes:
         result: The JSON file that receives the final metrics.
@@ -28,7 +27,7 @@ class WorkerOptions:
         insecure: Whether the token may be sent to another machine without TLS.
     """
 
-    servers: str | None = option(None, SERVERS_HELP, SERVERS_METAVAR, name="server")
+    servers: str | None = option(None, "the run's servers, in the syntax of `parse_servers`", name="server")
     name: str | None = option(None, "worker name, unique in the run (default: host and process id)")
     slot: int | None = option(
         None,

@@ -1,4 +1,4 @@
-"""The worker process of `loscar worker --task`: loads a task, joins a run, trains, and writes the results."""
+"""The worker process of `loscar join --task`: loads a task, joins a run, trains, and writes the results."""
 
 from __future__ import annotations
 

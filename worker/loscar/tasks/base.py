@@ -99,7 +99,7 @@ class ArrayDataset:
 
 
 class Task(ABC):
-    """The base class of tasks, which bundle a model, an optimizer, a loss and data for `loscar worker --task`.
+    """The base class of tasks, which bundle a model, an optimizer, a loss and data for `loscar join --task`.
 
     A subclass implements `build_model` and passes its data to `__init__`. The defaults are SGD and cross entropy.
 

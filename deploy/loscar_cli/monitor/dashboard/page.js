@@ -276,7 +276,7 @@
     const [options, more] = state.reply.connection_help || ["", ""];
     $("connection-help").hidden = !options;
     setText(what, runFinished() ? "The run has finished. Download its model with" : "Add a worker with");
-    setText(command, runFinished() ? `loscar fetch ${options}` : `loscar worker ${options} -- python train.py`);
+    setText(command, runFinished() ? `loscar fetch ${options}` : `loscar join ${options} -- python train.py`);
     setText(remark, more);
   }
 

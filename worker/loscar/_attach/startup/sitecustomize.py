@@ -1,6 +1,6 @@
 """Attaches this process to a run as soon as it imports torch.
 
-`loscar worker ... -- COMMAND` puts this module on PYTHONPATH, so it also reaches processes that a launcher starts.
+`loscar join ... -- COMMAND` puts this module on PYTHONPATH, so it also reaches processes that a launcher starts.
 `loscar_attach.pth` adds it to `sys.path` of processes that ignore or replace PYTHONPATH. The module must also run in
 older versions of Python, and in environments without LOSCAR.
 """
@@ -86,15 +86,15 @@ def _exit(status: object = None, /) -> NoReturn:
 
 if sys.version_info < (3, 12):
     sys.exit = _exit
-# The environments of `loscar worker` and of the script may each have a copy of this module. A process that has lost
-# the variable cannot join, and `loscar worker` reports it because it has no hook.
+# The environments of `loscar join` and of the script may each have a copy of this module. A process that has lost
+# the variable cannot join, and `loscar join` reports it because it has no hook.
 if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHook" for finder in sys.meta_path):
     _hook = TorchImportHook()
     sys.meta_path.insert(0, _hook)
     # Only the main thread may install a signal handler, and another thread may be the first to import torch.
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _hook.on_sigterm)
-    os.open(__file__, os.O_RDONLY)  # Never closed: `loscar worker` recognizes a process with the hook by this file.
+    os.open(__file__, os.O_RDONLY)  # Never closed: `loscar join` recognizes a process with the hook by this file.
 # This module shadows any other sitecustomize module, so import that one too.
 sys.path[:] = [entry for entry in sys.path if Path(entry or ".").resolve() != Path(__file__).resolve().parent]
 _this_module = sys.modules.pop(__name__)

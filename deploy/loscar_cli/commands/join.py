@@ -1,10 +1,10 @@
-"""`loscar worker`: runs one worker, which trains a task or wraps the user's own training command."""
+"""`loscar join`: adds this machine to a run, with the user's own training command or a built-in task."""
 
 from __future__ import annotations
 
 import logging
 import sys
-from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from loscar._runner.config import WorkerOptions
@@ -19,9 +19,9 @@ log = logging.getLogger("loscar")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "training command; the model that its PyTorch optimizer trains joins the run"
-    parser.add_argument("command", nargs="*", default=[], type=_reject_join_url, metavar="-- COMMAND", help=text)
-    options.add_dataclass_options(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size"))
+    options.add_server_address(parser)
+    options.add_training_command(parser)
+    options.add_dataclass_options(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size", "server"))
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
     text = "split the data of COMMAND's shuffling DataLoader among the workers; all need the same dataset"
     parser.add_argument("--split-data", action="store_true", help=text)
@@ -35,13 +35,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_client_security(parser)
 
 
-def _reject_join_url(text: str) -> str:
-    if text.startswith("loscar://"):
-        raise ArgumentTypeError("pass a join URL with --join")
-    return text
-
-
 def run(args: Namespace) -> int:
+    options.reject_empty("JOIN_URL", args.server)
     if args.command and not args.command[0].strip():
         raise ConfigError("the command after `--` is empty").with_hint(
             "name a program, as in `-- python train.py`, and check that the shell variables in the command are set"
