@@ -8,7 +8,6 @@ use_directory_urls: false
 exclude_docs: |
   *.py
   __pycache__/
-not_in_nav: /articles/
 hooks:
   - docs/mkdocs_hooks.py
 
@@ -84,30 +83,27 @@ nav:
       - Overview: index.md
       - Installation: installation.md
       - Quickstart: quickstart.md
-      - Will LOSCAR speed up my training?: speedup.md
       - "Tutorial: fine-tune an LLM with LoRA": tutorial-lora.md
+      - Does another machine help?: speedup.md
+      - Limitations: limitations.md
   - Guides:
-      - Run an existing script: guides/existing-script.md
-      - Split a script's work: guides/split-work.md
-      - Write a training loop: guides/training-loop.md
-      - Hugging Face and Lightning: guides/huggingface.md
-      - Run length, batch size and learning rate: guides/run-length.md
-      - Split the dataset: guides/split-data.md
-      - GPUs, mixed precision and DDP: guides/gpus.md
+      - Run your script: guides/split-work.md
+      - Manage a run: guides/runs.md
       - Connect machines: guides/networking.md
       - Monitor a run: guides/monitoring.md
-      - Checkpoint and resume: guides/checkpoints.md
-      - Export the model: guides/export.md
+      - Use GPUs: guides/gpus.md
+      - Train on different data: guides/split-data.md
+      - Write a training loop: guides/training-loop.md
+      - Training libraries: guides/libraries.md
       - Tune communication: guides/tuning.md
+      - Deploy a server and workers: guides/clusters.md
       - Deploy with Docker Compose: guides/docker-compose.md
-      - Deploy on a cluster: guides/clusters.md
       - Simulate, compare and load-test: guides/experiments.md
   - Concepts:
       - How it works: concepts/how-it-works.md
       - LOSCAR, DiLoCo and other systems: concepts/comparison.md
       - Fault tolerance and security: concepts/fault-tolerance.md
       - Algorithm: concepts/algorithm.md
-  - Benchmarks: benchmarks.md
   - Troubleshooting: troubleshooting.md
   - Reference:
       - Python API: reference/api.md

@@ -14,6 +14,7 @@ import re
 import statistics
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from benchmarks._bench import RESULTS, ROOT
@@ -36,14 +37,14 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
 
-def speedup_sentence() -> str:
-    """Return the sentence that states the speedup of two and four equal machines, and the outer step's part in it."""
-    gpt = load("speedup")["speedups"]["gpt"]
-    one, two, four = (format_speedup(statistics.fmean(gpt[fleet])) for fleet in ("1", "1, 1", "four at 1"))
+def split_work_sentence() -> str:
+    """Return the README's result: the time and the loss of three equal machines that split a script's work."""
+    rows = load("split_work")["table"]["rows"]
+    [(time, loss_change)] = [(row[3], row[6]) for row in rows if row[:2] == ["1, 1, 1", "3"]]
     return (
-        f"In a simulation with 100 Mbit/s connections, **two machines reach the same test loss {two} as fast as one,\n"
-        f"and four machines {four}**. Much of that comes from the server's outer step, which gives one machine {one}.\n"
-        "The simulation trains a GPT with 0.9M parameters, but each transfer takes as long as for 124M parameters."
+        f"In [a benchmark](docs/speedup.md#what-to-expect), **three equal machines finished an unchanged script in "
+        f"{float(time):.0%} of the time** of one,\nand the test loss changed by {loss_change.replace(' ', '')}. "
+        "The machines were processes on one host that trained a small GPT with gradient\naccumulation."
     )
 
 
@@ -65,25 +66,6 @@ def outer_step_gain() -> str:
     labels = dict(reversed(FLEET_LABELS.items()))
     rows = [[labels[fleet], f"{gpt[fleet]:.2f}×", f"{gpt[fleet] / gpt['1']:.2f}×"] for fleet in labels if fleet in gpt]
     return markdown_table(["Machines", "Over the script alone", "Over one machine with the outer step"], rows)
-
-
-def speedup_by_bandwidth() -> str:
-    """Return a table of how much sooner the workers reach a single machine's final loss, by size and bandwidth."""
-    runs = load("real_sizes_grid")["known"]
-    end_s, level = runs["alone"]["curve"][-1]
-    speedups = {}
-    for key, run in runs.items():
-        if key != "alone":
-            machines, parameters, link = ast.literal_eval(key)
-            mbit = int(link.rpartition("=")[2].removesuffix("mbit"))
-            reached_s = time_to_loss(run["curve"], level)
-            speedups[parameters, machines, mbit] = format_speedup(end_s / reached_s) if reached_s else "no gain"
-    rates = sorted({mbit for _, _, mbit in speedups})
-    rows = []
-    for parameters, machines in sorted({key[:2] for key in speedups}):
-        size = f"{parameters / 1e9:.0f}B" if parameters >= 1e9 else f"{parameters / 1e6:.0f}M"
-        rows.append([size, str(machines), *(speedups.get((parameters, machines, mbit), "–") for mbit in rates)])
-    return markdown_table(["Trainable parameters", "Machines", *(f"{mbit} Mbit/s" for mbit in rates)], rows)
 
 
 def systems() -> str:
@@ -120,54 +102,17 @@ def provenance() -> str:
     return markdown_table(["result", "date", "commit", "targets"], rows)
 
 
-def fault_summary() -> str:
-    """Return a table of the injected faults and their consequences."""
-    chaos, schedules, soak, fuzz = map(load, ("chaos_deaths", "schedules", "soak", "fuzz"))
-    keys = ("faults_total", "rounds", "contributions_lost", "contributions_doubled")
-    faults, rounds, lost, duplicated = (sum(each[key] for each in chaos["runs"]) for key in keys)
-    deaths = sum(sum(each["deaths"].values()) for each in chaos["runs"])
-    _, run, many, broken, violations, committed = schedules["table"]["rows"][-1]
-    inputs, _, _, crashes, hangs, *_ = fuzz["table"]["rows"][0]
-    departures = sum(soak["departures"].values())
-    rows = [
-        (
-            chaos,
-            f"real processes: {deaths} deaths of servers and workers ({faults} faults) in {rounds:,} rounds",
-            f"{lost} contributions; {duplicated} were counted twice",
-        ),
-        (
-            schedules,
-            f"{int(run):,} random schedules, {int(many):,} of them with at least three faults: {int(broken):,} faults "
-            f"in {int(committed):,} rounds",
-            f"invariant violations in {violations} schedules",
-        ),
-        (
-            soak,
-            f"{soak['seconds'] / 60:.0f} minutes in which workers left and rejoined {departures:,} times: "
-            f"{soak['rounds']:,} rounds",
-            f"{len(soak['errors'])} errors; the server's memory: {soak['memory_growth']:+.1%} at most",
-        ),
-        (fuzz, f"{inputs} corrupted message sequences", f"{crashes} crashes, {hangs} hangs"),
-    ]
-    lines = [
-        f"| {what} | {outcome} | {result['machine']['date']}, `{result['machine'].get('commit', '–')}` |"
-        for result, what, outcome in rows
-    ]
-    return "\n".join(["| injected faults | losses | date, commit |", "|---|---|---|", *lines])
-
-
-def result_table(name: str) -> str:
-    """Return a result's table and verdict as Markdown.
+def result_table(name: str, verdict: bool = True) -> str:
+    """Return a result's table as Markdown.
 
     Args:
         name: NAME for the main table of a result, or NAME.TABLE for an additional one.
+        verdict: Whether to add a sentence that says if the benchmark met its targets.
     """
     generators = {
         "provenance": provenance,
-        "tried": fault_summary,
-        "speedup_sentence": speedup_sentence,
+        "split_work_sentence": split_work_sentence,
         "speedup_by_fleet": speedup_by_fleet,
-        "speedup_by_bandwidth": speedup_by_bandwidth,
         "outer_step_gain": outer_step_gain,
         "systems": systems,
     }
@@ -177,16 +122,18 @@ def result_table(name: str) -> str:
     result = load(name)
     chosen = result["tables"][table_name] if table_name else result["table"]
     table = markdown_table(chosen["headings"], chosen["rows"])
-    if table_name or not result["targets"]:
+    if table_name or not verdict or not result["targets"]:
         return table
     return f"{table}\n\n{'The target is met.' if result['met'] else '**The target is missed.**'}"
 
 
-def with_tables(text: str) -> str:
-    """Return a page's text with all generated tables replaced."""
+def with_tables(page: Path) -> str:
+    """Return a page's text with all generated tables replaced. Only the benchmarks' own pages get verdicts."""
+    text = page.read_text(encoding="utf-8")
+    verdict = page.parent == ROOT / "benchmarks"
 
     def block(match: re.Match[str]) -> str:
-        return f"<!-- table: {match[1]} -->\n\n{result_table(match[1])}\n\n<!-- end of table -->"
+        return f"<!-- table: {match[1]} -->\n\n{result_table(match[1], verdict)}\n\n<!-- end of table -->"
 
     return re.sub(r"<!-- table: ([^>]+) -->.*?<!-- end of table -->", block, text, flags=re.DOTALL)
 
@@ -202,7 +149,7 @@ def main() -> int:
     check, stale = args.check, []
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
-        new = with_tables(text)
+        new = with_tables(page)
         if new != text and check:
             stale.append(page.name)
         elif new != text:

@@ -8,7 +8,6 @@ The charts of the recorded results are defined in `_charts.py`. The other plots 
 
     timeline.png     training thread activity and messages in flight, for LOSCAR and a blocking run
     losses.png       loss over time for overlapped, overwriting and blocking runs, at two densities
-    selection.png    the coordinates that the rounds of one sweep select at density 0.05
     paper.png        the results of `paper.py`, together with the paper's values
 """
 
@@ -43,8 +42,7 @@ LOSSES_LINK = "rtt=200ms,rate=1mbit"
 DENSITIES = ("1", "0.05")
 LOSSES_S = 15
 MERGE_LABELS = ("LOSCAR", "Overwriting merge", "Blocking")
-DENSITY = 0.05
-NUM_SHOWN = 60
+
 
 
 Rounds = list[dict[str, Any]]
@@ -148,34 +146,6 @@ def losses(scratch: Path) -> Figure:
     return figure
 
 
-def selection(_: Path) -> Figure:
-    dimension = 4810  # Number of parameters of the digits task.
-    count = num_coordinates_for_density(DENSITY, dimension)
-    rounds = rounds_to_cover_model(dimension, count)
-    figure = _plots.new_figure(3.3)
-    panels = figure.subplots(1, 2, sharey=True)
-    for axes, kind, color in zip(
-        panels, (SelectionKind.SWEEP, SelectionKind.RANDOM), (_plots.BLUE, _plots.VERMILLION), strict=True
-    ):
-        times = [0] * NUM_SHOWN
-        for number in range(1, rounds + 1):
-            for coordinate in select(kind, 0, number, dimension, count).tolist():
-                if coordinate < NUM_SHOWN:
-                    axes.fill_between(
-                        [coordinate, coordinate + 1], number - 0.5, number + 0.5, color=color, linewidth=0
-                    )
-                    times[coordinate] += 1
-        never, often = sum(t == 0 for t in times), sum(t > 1 for t in times)
-        summary = "every weight exactly once" if never == often == 0 else f"{never} weights missed, {often} repeated"
-        axes.set_title(f"{kind.value.capitalize()}: {summary}", loc="left", fontsize=10, fontweight="bold")
-        axes.set_xlim(0, NUM_SHOWN)
-        axes.set_ylim(rounds + 0.5, 0.5)
-        axes.set_yticks([1, 5, 10, 15, 20])
-        axes.set_xlabel(f"Weight index (the first {NUM_SHOWN} of {dimension:,})")
-    panels[0].set_ylabel("Round")
-    return figure
-
-
 def paper(_: Path) -> Figure:
     measured = figures.load("paper")["mean_loss"]
     figure = _plots.new_figure(3.2)
@@ -201,7 +171,7 @@ def paper(_: Path) -> Figure:
     return figure
 
 
-PLOTS = {"timeline": timeline, "losses": losses, "selection": selection, "paper": paper}
+PLOTS = {"timeline": timeline, "losses": losses, "paper": paper}
 
 
 def main() -> int:

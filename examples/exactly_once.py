@@ -1,8 +1,6 @@
 """A protocol without I/O and a randomized fault-injection test for it: workers add amounts to a total exactly once.
 
-    python examples/exactly_once.py
-
-docs/articles/writing-protocols.md explains it.
+Run it with `python examples/exactly_once.py`.
 """
 
 from __future__ import annotations

@@ -57,8 +57,7 @@ def test_every_page_is_built_and_in_the_navigation(site: Path) -> None:
     listed = pages(load_config(str(ROOT / "mkdocs.yml")).nav)
     assert len(set(listed)) == len(listed), "a page is in two places"
     all_pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
-    # Articles are deliberately reachable only through links.
-    assert set(listed) == {page for page in all_pages if not page.startswith("articles/")}
+    assert set(listed) == all_pages
     for page in all_pages:
         assert (site / page).with_suffix(".html").is_file(), page
     assert not list(site.rglob("*.py"))

@@ -13,6 +13,8 @@ PAGE_PATTERNS = (
 )
 PAGES = sorted(page for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern))
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+PROMPT = re.compile(r"^[\w-]*\$ (.*)$", re.MULTILINE)
+"""Matches a command in a console block. The prompt may name a machine, as in `desktop$`."""
 PROGRAMS = (
     *("loscar", "python", "python3", "make", "pip", "docker", "docker-compose", "kubectl", "sbatch", "systemctl"),
     *("tc", "modprobe", "ip", "iptables", "install", "openssl", "export", "sudo", "mkdir", "tail", "journalctl"),
@@ -35,7 +37,7 @@ def shown_commands(page: Path) -> list[str]:
     commands = []
     for language, body in fences(page):
         if language == "console":
-            commands += [line[2:] for line in join_continued_lines(body).splitlines() if line.startswith("$ ")]
+            commands += PROMPT.findall(join_continued_lines(body))
         elif language == "bash":
             commands += [line for line in join_continued_lines(body).splitlines() if re.match(r"\s*[^\s#]", line)]
     commands += [

@@ -95,11 +95,9 @@ def torchrun(processes: Processes, script: Path, *arguments: str) -> Process:
 
 
 @pytest.mark.slow
-def test_worker_rejoins_after_torchrun_restarts_a_killed_rank(processes: Processes, tmp_path: Path) -> None:
-    """The script comes from docs/guides/gpus.md. Both ranks restart and join as one worker."""
-    script = tmp_path / "train.py"
-    page = ROOT / "docs" / "guides" / "gpus.md"
-    script.write_text(next(body for _, body in fences(page) if "init_process_group" in body))
+def test_worker_rejoins_after_torchrun_restarts_a_killed_rank(processes: Processes) -> None:
+    """Both ranks of examples/ddp.py restart and join as one worker."""
+    script = ROOT / "examples" / "ddp.py"
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     run = torchrun(processes, script, server.address)
 

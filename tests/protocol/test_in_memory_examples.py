@@ -18,7 +18,5 @@ def test_in_memory_example_ends_with_identical_models() -> None:
 
 def test_exactly_once_example_prints_the_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
     runpy.run_path(str(ROOT / "examples" / "exactly_once.py"), run_name="__main__")
-    [shown] = [
-        body for language, body in fences(ROOT / "docs" / "articles" / "writing-protocols.md") if language == "console"
-    ]
-    assert "$ python examples/exactly_once.py\n" + capsys.readouterr().out == shown
+    printed = "$ python examples/exactly_once.py\n" + capsys.readouterr().out
+    assert ("console", printed) in fences(ROOT / "examples" / "README.md")

@@ -55,7 +55,7 @@ _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 def no_optimizer_step_error() -> LoscarError:
     """Return the error for a block or process that ended without any PyTorch optimizer step."""
     return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
-        "keras and fastai have optimizers of their own: join in a callback (docs/guides/existing-script.md)"
+        "keras and fastai have optimizers of their own: join in a callback (docs/guides/libraries.md)"
     )
 
 
