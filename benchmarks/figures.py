@@ -8,7 +8,6 @@ python benchmarks/figures.py NAME       print the table of one result
 from __future__ import annotations
 
 import argparse
-import ast
 import json
 import re
 import statistics
@@ -18,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks._bench import RESULTS, ROOT
-from benchmarks._charts import FLEET_LABELS, format_speedup, time_to_loss
+from benchmarks._charts import FLEET_LABELS, format_speedup
 
 CANDIDATES = ("README.md", "benchmarks/*.md", "docs/**/*.md", "tests/*.md")
 PAGES = sorted(

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any
 from benchmarks import _bench, _charts, _plots, figures
 from benchmarks.papers.paper import FIGURES, MERGES
 from loscar_cli.run_dir.reader import read_json_lines, read_loss_curve
-from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, rounds_to_cover_model, select
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -42,7 +41,6 @@ LOSSES_LINK = "rtt=200ms,rate=1mbit"
 DENSITIES = ("1", "0.05")
 LOSSES_S = 15
 MERGE_LABELS = ("LOSCAR", "Overwriting merge", "Blocking")
-
 
 
 Rounds = list[dict[str, Any]]

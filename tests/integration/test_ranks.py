@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from doc_pages import ROOT, fences
+from doc_pages import ROOT
 from processes import Process, Processes, descendants, status_of, wait_until
 from rank_script import model_of
 
