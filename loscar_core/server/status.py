@@ -122,7 +122,12 @@ class MemberStatus:
     upload_state: str = status_field(
         "none", "State of the contribution to the open round: none (not in the round), pending, arriving or complete."
     )
-    address: str = status_field("", "Host that the worker connects from; empty in a simulation.")
+    address: str = status_field(
+        "", "Host that the worker connects from, or `iroh:` and an ID if it has a route; empty in a simulation."
+    )
+    route: str = status_field(
+        "", "For a worker that connects through --nat, whether its traffic is now direct or relayed; otherwise empty."
+    )
     join_url_name: str = status_field("", "Name of the worker's join URL; empty if the server issues no join URLs.")
     joined_ago_s: float = status_field(0.0, "Seconds since the worker joined.")
     stream: int = status_field(0, "ID of the worker's stream, unique within this server process.")
@@ -172,6 +177,7 @@ class RunStatus:
         "", "Marks the run's final model files: the run ID, and a counter if the run was extended or rolled back."
     )
     phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
+    relay_warning: str = status_field("", "Why a server with --nat has no relay at present; otherwise empty.")
     stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")
     lost_progress: dict[str, str] = status_field(
         {}, "Workers with progress that the global model lacks, as a map from name to reason."

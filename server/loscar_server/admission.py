@@ -8,7 +8,7 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from urllib.parse import unquote
 
 import grpc
@@ -30,6 +30,9 @@ from loscar_proto.system.sockets import PeerAddress, close_connection, list_conn
 from loscar_server.config import StreamLimits
 from loscar_server.rejected_calls import RejectionTable
 
+if TYPE_CHECKING:
+    from loscar_proto.nat.listener import TunnelListener
+
 log = logging.getLogger("loscar.server")
 
 Context = Any  # grpc.aio.ServicerContext, which has no type stubs.
@@ -46,10 +49,10 @@ MAX_HEALTH_CHECKS_PER_HOST = 4
 """Limit on concurrent health checks per host. A check stays open only if the caller does not read the reply."""
 
 
-def peer_host(context: Context) -> str:
-    """Return the caller's host, parsed from a gRPC peer string such as `ipv4:127.0.0.1:5000`."""
-    host = unquote(context.peer()).rpartition(":")[0]
-    return host.removeprefix("ipv4:").removeprefix("ipv6:").strip("[]")
+def peer_address(context: Context) -> PeerAddress:
+    """Return the source of the caller's connection, parsed from a gRPC peer string such as `ipv4:127.0.0.1:5000`."""
+    host, _, port = unquote(context.peer()).rpartition(":")
+    return normalize_peer(host.removeprefix("ipv4:").removeprefix("ipv6:").strip("[]"), int(port))
 
 
 class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
@@ -64,6 +67,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         bandwidth: The limit that all worker streams and model downloads share.
         num_fetches: Number of model downloads in progress.
         revoked_names: Names of the revoked join URLs, refreshed every few seconds by `monitor_connections`.
+        tunnels: The listener of a server with `--nat`, or None.
     """
 
     def __init__(
@@ -80,13 +84,20 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._recent_joins: deque[float] = deque()
         self.num_fetches = 0
         self.revoked_names: frozenset[str] = frozenset()
+        self.tunnels: TunnelListener | None = None
+
+    def _host_of(self, peer: PeerAddress) -> str:
+        """Return the host that a connection counts for. All tunnels arrive from this machine, but are not local."""
+        name = None if self.tunnels is None else self.tunnels.find_peer_name(peer)
+        return name or peer[0]
 
     async def identify_caller(self, context: Context) -> CallerIdentity:
         """Return the address, the name of the credentials and the permissions of an authenticated call."""
+        host = self._host_of(peer_address(context))
         if not isinstance(self._token, JoinUrlIssuer):
-            return CallerIdentity(peer_host(context))
+            return CallerIdentity(host)
         name = self._join_url_name(context)
-        return CallerIdentity(peer_host(context), name, await asyncio.to_thread(self._token.may_stop, name))
+        return CallerIdentity(host, name, await asyncio.to_thread(self._token.may_stop, name))
 
     def _join_url_name(self, context: Context) -> str:
         """Return the name under which the caller's credentials were issued, which is the prefix of its bearer token."""
@@ -100,7 +111,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     async def reject(self, context: Context, error: LoscarError) -> NoReturn:
         """Record a rejection and abort the call with the error's gRPC status."""
-        self.record_rejection(peer_host(context), "", error)
+        self.record_rejection(self._host_of(peer_address(context)), "", error)
         code, details = to_status(error)
         await context.abort(code, details)
         raise AssertionError("abort returned")
@@ -122,21 +133,22 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             connections = await asyncio.to_thread(list_connections, port)
             self._authenticated -= authenticated - connections.keys()
             scan_counts = Counter({peer: scan_counts[peer] + 1 for peer in connections.keys() - self._authenticated})
-            host_counts = Counter(host for host, _ in scan_counts)
+            host_counts = Counter(map(self._host_of, scan_counts))
             for peer, count in scan_counts.most_common():
-                is_over_host_limit = count > 1 and host_counts[peer[0]] > MAX_UNAUTHENTICATED_PER_HOST
+                host = self._host_of(peer)
+                is_over_host_limit = count > 1 and host_counts[host] > MAX_UNAUTHENTICATED_PER_HOST
                 if count >= MAX_SCANS_WITHOUT_AUTHENTICATION or is_over_host_limit:
-                    host_counts[peer[0]] -= 1
+                    host_counts[host] -= 1
                     close_connection(connections[peer], peer)
                     if is_over_host_limit:
-                        self.record_rejection(peer[0], "", AuthenticationError("too many unauthenticated connections"))
+                        self.record_rejection(host, "", AuthenticationError("too many unauthenticated connections"))
                     else:  # Proxies keep idle connections, and health checks need no token. No call was rejected.
-                        log.debug("closed a connection from %s that made no authenticated call", peer[0])
+                        log.debug("closed a connection from %s that made no authenticated call", host)
 
     def _mark_authenticated(self, context: Context) -> None:
         """Record that the call's connection has presented a valid token."""
         if self._token is not None:
-            self._authenticated.add(normalize_peer(peer_host(context), int(context.peer().rpartition(":")[2])))
+            self._authenticated.add(peer_address(context))
 
     async def intercept_service(self, continuation: Continuation, details: Any) -> grpc.RpcMethodHandler:
         """Check the token of every call, to any service, before its request is received."""
@@ -161,7 +173,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     async def _reply_to_health_check(self, context: Context) -> None:
         """Reply SERVING to a health check without a token, such as a Kubernetes probe, without reading its request."""
-        host = peer_host(context)
+        host = self._host_of(peer_address(context))
         if self._probes_by_host[host] >= MAX_HEALTH_CHECKS_PER_HOST:
             await self.reject(
                 context, RejectedError(f"{host} has {self._probes_by_host[host]} health checks open already")
@@ -209,7 +221,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     @contextlib.asynccontextmanager
     async def _admit_stream(self, context: Context) -> AsyncIterator[str]:
         self._mark_authenticated(context)
-        host = peer_host(context)
+        host = self._host_of(peer_address(context))
         # Behind a proxy or NAT, all workers have the same host. Only --max-workers limits their number.
         if self._streams_by_host[host] >= self.limits.streams_per_host + self._count_members():
             await self.reject(context, RejectedError(f"{host} has {self._streams_by_host[host]} streams already"))

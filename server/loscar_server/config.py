@@ -47,6 +47,7 @@ class ServerOptions:
     """
 
     listen: str = option(DEFAULT_SERVER, "address to listen on; port 0 picks a free port", "HOST:PORT")
+    nat: bool = option(False, "let machines in other networks join without port forwarding; needs the extra `nat`")
     run_name: str | None = option(None, "name of the run (default: a random ID)", "NAME")
     linger_s: float = option(300.0, "serve the final model for this long after the run ends", "TIME", minimum=0)
     event_log: Path | None = option(None, "append a JSON line for every event and round", "FILE")

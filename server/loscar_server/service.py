@@ -12,6 +12,7 @@ import logging
 import math
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 from functools import lru_cache
 
 import grpc
@@ -334,7 +335,7 @@ class ParameterService:
 
     def current_status(self) -> RunStatus:
         now = self.clock()
-        return build_status(
+        status = build_status(
             self.machine,
             now,
             bytes_in=self.streams.bytes_in,
@@ -345,6 +346,11 @@ class ParameterService:
             rejections=self.admission.rejections.status(now),
             all_reduces=self._all_reducer.status(),
         )
+        if (tunnels := self.admission.tunnels) is None:
+            return status
+        routes = tunnels.current_routes()
+        members = tuple(replace(member, route=routes.get(member.address, "")) for member in status.members)
+        return replace(status, members=members, relay_warning=tunnels.warning)
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
         request = await self.admission.parse_request(pb.StopRequest, data, context)

@@ -29,9 +29,13 @@ from loscar_core.units import format_bytes
 from loscar_proto.system import require_unix
 
 if TYPE_CHECKING:
+    from loscar_proto.nat.address import IrohAddress
     from loscar_proto.rpc.auth import ClientSecurity
 
 MIN_FREE_DISK_BYTES = 1 << 30
+
+HOLE_PUNCHING_TIMEOUT_S = 8.0
+"""Longest wait for a tunnel to become direct. Every tunnel begins on the relay."""
 
 
 class CheckWarning(Exception):
@@ -132,20 +136,35 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
 
     from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import AdminClient
+    from loscar_proto.rpc.join_url import JoinUrl
 
     async def query_status() -> str:
         async with AdminClient(address, security) as client:
             started = time.perf_counter()
             reply = await client.status()
             elapsed_s = time.perf_counter() - started
+            iroh = address.iroh if isinstance(address, JoinUrl) else None
+            route = "" if iroh is None else await asyncio.to_thread(wait_for_route, iroh)
         if reply.protocol_version != PROTOCOL_VERSION:
             text = f"{address} uses protocol {reply.protocol_version}, but this client uses {PROTOCOL_VERSION}"
             raise VersionMismatchError(text)
         run = f"run {reply.run_name}, {reply.phase}, round {reply.round}, {len(reply.members)} members"
-        return f"{address} replied in {elapsed_s * 1000:.0f} ms: {run}"
+        server = f"the server's iroh address ({route})" if route else address
+        return f"{server} replied in {elapsed_s * 1000:.0f} ms: {run}"
 
     address = parse_server(target)
     return asyncio.run(query_status())
+
+
+def wait_for_route(iroh: IrohAddress) -> str:
+    """Return whether the open tunnel to `iroh` becomes direct or stays relayed, or an empty string if there is none."""
+    from loscar_proto.nat.address import DIRECT, RELAYED
+    from loscar_proto.nat.client import describe_tunnel
+
+    deadline = time.monotonic() + HOLE_PUNCHING_TIMEOUT_S
+    while (state := describe_tunnel(iroh)) == RELAYED and time.monotonic() < deadline:
+        time.sleep(0.1)
+    return state if state in (DIRECT, RELAYED) else ""
 
 
 def check_task(name: str, data_dir: Path | None) -> str:

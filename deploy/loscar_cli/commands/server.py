@@ -124,7 +124,9 @@ def run(args: Namespace) -> int:
             log_format.set_context(run=process.service.machine.run_name, run_id=info["run_id"])
             issuer = server.security.token
             if isinstance(issuer, JoinUrlIssuer):
-                info["join"] = issue_server_join_url(issuer, process.address, args.advertise)
+                tunnels = process.service.admission.tunnels
+                iroh = None if tunnels is None else tunnels.address
+                info["join"] = issue_server_join_url(issuer, process.address, args.advertise, iroh)
             if args.json:
                 print_json(info)
                 return

@@ -9,8 +9,10 @@ import socket
 from dataclasses import replace
 from pathlib import Path
 
+from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
-from loscar_proto.rpc.address import format_address, is_loopback, is_private, parse_address
+from loscar_proto.nat.address import IrohAddress, read_relay_url
+from loscar_proto.rpc.address import format_address, is_loopback, is_private, local_host, parse_address
 from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.config import ServerOptions
@@ -25,20 +27,25 @@ def enable_join_urls(
     """Return `options` with join URLs and TLS enabled, if the server is remotely reachable and has no other security.
 
     Args:
-        advertised: Value of `--advertise`. If given, join URLs are enabled even on a loopback address.
+        advertised: Value of `--advertise`. If given, join URLs are enabled even on a loopback address, as they are
+            by `options.nat`.
         credentials_dir: Directory of the certificate. Defaults to the checkpoint directory, else `default_state_dir`.
 
     Raises:
-        ConfigError: If the certificate cannot be read or written, an address is malformed, or `advertised` or
-            `credentials_dir` is combined with other security options.
+        ConfigError: If the certificate cannot be read or written, an address is malformed, iroh is missing, or
+            an option for join URLs is combined with other security options.
     """
     host, port = parse_address(options.listen, "--listen")
     if options.security != ServerSecurity():
-        for option, value in (("--advertise", advertised), ("--credentials-dir", credentials_dir)):
+        url_options = {"--advertise": advertised, "--credentials-dir": credentials_dir, "--nat": options.nat or None}
+        for option, value in url_options.items():
             if value is not None:
                 raise ConfigError(f"{option} is for join URLs, which other security options disable")
         return options
-    if advertised is None and is_loopback(host):
+    if options.nat:
+        require_package("iroh", "nat", "--nat")
+        read_relay_url()  # Reject a malformed URL before creating any files.
+    elif advertised is None and is_loopback(host):
         return options
     advertised_addresses(options.listen, advertised)  # Validate the addresses before creating any files.
     issuer = load_join_url_issuer(credentials_dir or options.checkpoint_dir or default_state_dir(port), make=True)
@@ -100,11 +107,13 @@ def _outbound_address() -> str:
     return socket.gethostname()
 
 
-def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str | None) -> str:
+def issue_server_join_url(
+    issuer: JoinUrlIssuer, listening: str, advertised: str | None, iroh: IrohAddress | None = None
+) -> str:
     """Store the server's addresses for later use by `loscar invite`, and return the server's own join URL."""
     host, port = parse_address(listening, "--listen")
-    local_host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    issuer.set_addresses(advertised_addresses(listening, advertised), format_address(local_host, port))
+    addresses = advertised_addresses(listening, advertised)
+    issuer.set_addresses(addresses if iroh is None else f"{addresses},{iroh}", format_address(local_host(host), port))
     return issuer.issue()
 
 
@@ -123,8 +132,10 @@ def format_join_help(join_url: str) -> str:
 
 def format_private_address_note(join_url: str) -> str | None:
     """Return a note if none of the addresses in a join URL can be reached from the internet, otherwise None."""
-    addresses = JoinUrl.parse(join_url).split(",")
-    hosts = [parse_address(address, "--advertise")[0] for address in addresses]
+    url = JoinUrl.parse(join_url)
+    if url.iroh is not None:
+        return None
+    hosts = [parse_address(address, "--advertise")[0] for address in url.split(",")]
     if all(map(is_loopback, hosts)):
         scope = f"{hosts[0]} is a loopback address, so this join URL works only on this machine or through a tunnel"
     elif all(is_loopback(host) or is_private(host) for host in hosts):
@@ -132,7 +143,7 @@ def format_private_address_note(join_url: str) -> str | None:
         scope = f"{host} is a private address, so this join URL works only within its network or VPN"
     else:
         return None
-    return f"Note: {scope}. For other workers, start the server with --advertise PUBLIC_HOST and forward the port."
+    return f"Note: {scope}. For other workers, add --nat, or forward the port and add --advertise PUBLIC_HOST."
 
 
 def format_invite_help(issuer: JoinUrlIssuer, *, first: bool = False) -> str:

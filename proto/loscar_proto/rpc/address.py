@@ -115,6 +115,11 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def local_host(host: str) -> str:
+    """Return the host at which this machine reaches its own server that listens on `host`."""
+    return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+
+
 def check_port_free(host: str, port: int) -> None:
     """Raise `PortInUseError` if the address cannot be bound. gRPC itself only logs the reason."""
     candidates = []

@@ -14,6 +14,8 @@ from functools import partial
 import grpc
 
 from loscar_core.errors import ConnectError, JoinUrlError
+from loscar_proto.nat.address import DIRECT, RELAYED, IrohAddress
+from loscar_proto.nat.client import describe_tunnel, open_forwarder
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import (
     ClientSecurity,
@@ -39,6 +41,9 @@ STOP_METHOD = f"/{SERVICE_NAME}/Stop"
 
 HANDSHAKE_TIMEOUT_S = 10.0
 """Timeout of the TLS handshake that fetches the certificate of a join URL's server."""
+
+HEAD_START_S = 1.0
+"""Time after which the next address of a join URL is tried too, since a wrong private address is often silent."""
 
 TERMINATING_PROXY_HINT = (
     "a join URL needs TLS from end to end. Let the proxy pass TCP through; if it routes by TLS server name, that name "
@@ -136,19 +141,61 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
 
 
 async def _find_server(url: JoinUrl) -> tuple[str, bytes]:
-    """Return the URL's first address whose certificate matches the fingerprint, and that certificate in DER."""
-    errors: list[ConnectError | JoinUrlError] = []
-    for address in url.split(","):
-        try:
-            certificate = await _fetch_certificate(address)
-            if compute_fingerprint(certificate) == url.fingerprint:
-                return address, certificate
-            errors.append(_explain_wrong_certificate(address, certificate))
-        except (ConnectError, JoinUrlError) as error:
-            errors.append(error)
+    """Return a HOST:PORT at which the URL's server has shown the pinned certificate, and that certificate in DER.
+
+    The addresses are tried in order, and the iroh address last. Each attempt gets a head start on the next one.
+    """
+    checks = [partial(_check_address, address, url.fingerprint) for address in url.split(",")]
+    if url.iroh is not None:
+        checks.append(partial(_check_tunnel, url.iroh, url.fingerprint))
+    attempts: list[asyncio.Task[tuple[str, bytes]]] = []
+    pending: set[asyncio.Task[tuple[str, bytes]]] = set()
+    errors: dict[object, ConnectError | JoinUrlError] = {}
+    try:
+        while checks or pending:
+            if checks:
+                attempts.append(asyncio.create_task(checks.pop(0)()))
+                pending.add(attempts[-1])
+            timeout_s = HEAD_START_S if checks else None
+            done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                try:
+                    return attempt.result()
+                except (ConnectError, JoinUrlError) as error:
+                    errors[attempt] = error
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
+    failures = [errors[attempt] for attempt in attempts]
     # A private address can lead to an unrelated server. If any address was merely unreachable, a retry may succeed.
-    decisive = next((error for error in errors if isinstance(error, ConnectError)), errors[0])
-    raise type(decisive)("; ".join(map(str, errors))).with_hint(decisive.hint)
+    decisive = next((failure for failure in failures if isinstance(failure, ConnectError)), failures[0])
+    if url.iroh is not None:  # Only the server itself can answer at its iroh address.
+        decisive = failures[-1]
+    raise type(decisive)("; ".join(map(str, failures))).with_hint(decisive.hint)
+
+
+async def _check_address(address: str, fingerprint: str) -> tuple[str, bytes]:
+    """Return HOST:PORT and its certificate in DER, or raise `JoinUrlError` if that has another fingerprint."""
+    certificate = await _fetch_certificate(address)
+    if compute_fingerprint(certificate) != fingerprint:
+        raise _explain_wrong_certificate(address, certificate)
+    return address, certificate
+
+
+async def _check_tunnel(iroh: IrohAddress, fingerprint: str) -> tuple[str, bytes]:
+    """Apply `_check_address` to a loopback port that is forwarded to an iroh address."""
+    address = await asyncio.to_thread(open_forwarder, iroh)
+    try:
+        return await _check_address(address, fingerprint)
+    except JoinUrlError as error:
+        raise JoinUrlError(str(error).replace(address, "the server's iroh address")) from None
+    except ConnectError:
+        state = await asyncio.to_thread(describe_tunnel, iroh)
+        reason = "the connection was closed" if state in ("", DIRECT, RELAYED) else state
+        relay = iroh.relay or "iroh's public relays"
+        hint = f"check that the server runs with --nat, and that both machines can reach {relay}"
+        raise ConnectError(f"through {relay}: {reason}").with_hint(hint) from None
 
 
 def _explain_wrong_certificate(address: str, certificate: bytes) -> JoinUrlError:

@@ -1,6 +1,6 @@
 """Join URLs: one string with a server's addresses, the fingerprint of its certificate and an access token.
 
-    loscar://HOST:PORT[,HOST:PORT…]/FINGERPRINT.TOKEN          TOKEN is NAME.EXPIRES.CODE
+    loscar://HOST:PORT[,HOST:PORT…][,iroh:KEY[@RELAY]]/FINGERPRINT.TOKEN          TOKEN is NAME.EXPIRES.CODE
 
 proto/SPEC.md specifies the format. Numeric names are reserved for the URLs that a server issues by itself.
 """
@@ -19,6 +19,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
+from loscar_proto.nat.address import IROH_ADDRESS_PATTERN, IrohAddress
 from loscar_proto.system.atomic_files import append_lines, open_atomic, open_to_append, write_atomic
 
 SCHEME = "loscar://"
@@ -31,7 +32,8 @@ _LOCAL_NAME = "0"
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,32}")
 _TOKEN_PATTERN = re.compile(rf"({_NAME_PATTERN.pattern})\.(0|[1-9][0-9]{{0,10}})\.[A-Za-z0-9_-]{{22}}")
 _URL_PATTERN = re.compile(
-    rf"{SCHEME}(?P<addresses>[^/]+)/(?P<fingerprint>[A-Za-z0-9_-]{{43}})\.(?P<token>{_TOKEN_PATTERN.pattern})"
+    rf"{SCHEME}(?P<addresses>[^/]+?)(?:,(?P<iroh>{IROH_ADDRESS_PATTERN}))?"
+    rf"/(?P<fingerprint>[A-Za-z0-9_-]{{43}})\.(?P<token>{_TOKEN_PATTERN.pattern})"
 )
 _FRAGMENT_PATTERN = re.compile(rf"{SCHEME}|(^|[^/:])/[\w-]+\.|^[\w.-]*\.\d+\.[\w-]{{9,}}$")
 
@@ -43,16 +45,21 @@ class JoinUrl(str):
         addresses: Comma-separated HOST:PORT addresses of one server.
         fingerprint: Expected result of `compute_fingerprint` for the server's certificate.
         token: Bearer token to send with every call.
+        iroh: The server's address for clients that reach none of `addresses`, if it was started with `--nat`.
     """
 
-    def __new__(cls, addresses: str, fingerprint: str = "", token: str = "") -> JoinUrl:
+    def __new__(
+        cls, addresses: str, fingerprint: str = "", token: str = "", iroh: IrohAddress | None = None
+    ) -> JoinUrl:
         url = super().__new__(cls, addresses)
         url.fingerprint = fingerprint
         url.token = token
+        url.iroh = iroh
         return url
 
     fingerprint: str
     token: str
+    iroh: IrohAddress | None
 
     @classmethod
     def parse(cls, text: str) -> JoinUrl:
@@ -61,7 +68,8 @@ class JoinUrl(str):
         if parsed is None:
             error = ConfigError(f"the join URL is incomplete: copy it from {SCHEME} to its end, as it was printed")
             raise error.with_hint("`loscar invite` prints the join URL again on the server's machine")
-        return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"])
+        iroh = IrohAddress.parse(parsed["iroh"]) if parsed["iroh"] else None
+        return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"], iroh)
 
 
 def is_join_url(text: str) -> bool:
@@ -91,6 +99,7 @@ class JoinUrlIssuer:
 
     Attributes:
         identity_path: Path of the PEM file with the server's certificate and key.
+        iroh_secret_key: The 32-byte key of the server's iroh endpoint, which is derived from that file.
 
     Raises:
         OSError: The identity file cannot be read.
@@ -118,6 +127,7 @@ class JoinUrlIssuer:
         self._fingerprint = compute_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
         # Tokens are signed with a hash of the private key, so they stay valid as long as the certificate does.
         self._secret = hashlib.sha256((key_header + key).encode()).digest()
+        self.iroh_secret_key = hmac.digest(self._secret, b"iroh endpoint", "sha256")
 
     def issue(self, name: str | None = None, expires_at: int = 0, *, may_stop: bool = False) -> str:
         """Return a complete join URL.
@@ -149,7 +159,7 @@ class JoinUrlIssuer:
         """Record the server's addresses for future join URLs, and write the files with its own join URLs.
 
         Args:
-            addresses: HOST:PORT[,HOST:PORT…] at which other machines reach the server.
+            addresses: Comma-separated addresses at which other machines reach the server, as in a join URL.
             local_address: HOST:PORT at which this machine reaches the server.
         """
         write_atomic(self._directory / self.ADDRESSES_FILE, addresses)

@@ -377,17 +377,13 @@ def test_joins_above_rate_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize(
     ("peer", "host"),
-    [("ipv4:10.1.2.3:4567", "10.1.2.3"), ("ipv6:%5B::1%5D:4567", "::1"), ("ipv6:[fe80::1%25eth0]:1", "fe80::1%eth0")],
+    [("ipv4:10.1.2.3:4567", "10.1.2.3"), ("ipv6:%5B::1%5D:4567", "::1"), ("ipv6:[fe80::1%25eth0]:1", "fe80::1")],
 )
-def test_peer_host_returns_plain_address(peer: str, host: str) -> None:
-    assert admission.peer_host(FakeContext(peer)) == host
+def test_peer_address_has_plain_host(peer: str, host: str) -> None:
+    assert admission.peer_address(FakeContext(peer))[0] == host
 
 
 def test_socket_and_grpc_peer_addresses_normalize_equally() -> None:
     """A dual-stack socket reports IPv4 addresses as IPv6, which could make a member look unauthenticated."""
-    assert normalize_peer("::ffff:10.1.2.3", 4567) == normalize_peer(
-        admission.peer_host(FakeContext("ipv4:10.1.2.3:4567")), 4567
-    )
-    assert normalize_peer("fe80::1%eth0", 1) == normalize_peer(
-        admission.peer_host(FakeContext("ipv6:%5Bfe80::1%252%5D:1")), 1
-    )
+    assert normalize_peer("::ffff:10.1.2.3", 4567) == admission.peer_address(FakeContext("ipv4:10.1.2.3:4567"))
+    assert normalize_peer("fe80::1%eth0", 1) == admission.peer_address(FakeContext("ipv6:%5Bfe80::1%252%5D:1"))
