@@ -95,9 +95,9 @@ class _PendingBatches:
         """Whether the current iteration over the data loader has had neither a batch nor an optimizer step."""
         return self._before_first_step and not self._taken_since_step
 
-    def restart(self, external_batches: int) -> None:
-        """Begin a pass, with placeholders for the batches that the loader has from another source."""
-        self._batches = deque([] for _ in range(external_batches))
+    def restart(self) -> None:
+        """Begin a pass."""
+        self._batches.clear()
         self._before_first_step = True
         self._taken_since_step = 0
 
@@ -167,7 +167,7 @@ class _TrainedRanges:
 class DataCursor:
     """One worker's position in a dataset whose samples the server distributes among the workers.
 
-    A pass is one iteration of the data loader. It normally covers this worker's samples of one epoch.
+    A pass is one iteration of the data loader. It covers this worker's samples of one epoch.
 
     Attributes:
         seed: Seed of the order in this run; this worker's own until the server has replied.
@@ -185,28 +185,22 @@ class DataCursor:
         self._pending = _PendingBatches()
         self._trained = _TrainedRanges()
         self._pass_exhausted = True
-        self._across_epochs = False
         self._highest_stop = 0  # End of the highest range that the loader has taken.
         self._is_offline = False
 
     # --- Data loader ----------------------------------------------------------------------------------------
 
-    def begin_loader_pass(
-        self, *, across_epochs: bool = False, external_batches: int = 0, batch_size: int | None = None
-    ) -> int:
+    def begin_loader_pass(self, *, batch_size: int | None = None) -> int:
         """Begin a pass and return its number. Untrained batches are queued again.
 
         Args:
-            across_epochs: If True, yield only full batches and continue across epochs until `end_loader_pass`.
-            external_batches: Number of batches that the loader has from another source and that are trained first.
             batch_size: Batch size from this pass on; None keeps the current one.
         """
         if batch_size is not None and batch_size != self.batch_size:
             self.batch_size = batch_size
             self._queue.raise_target(INITIAL_PREFETCH_BATCHES * batch_size)
         self._queue.push_front(self._pending.ranges)
-        self._pending.restart(external_batches)
-        self._across_epochs = across_epochs
+        self._pending.restart()
         self.num_passes += 1
         return self.num_passes
 
@@ -226,11 +220,11 @@ class DataCursor:
             self.epoch = max(self.epoch + 1, queued_epoch)
         batch: list[SampleRange] = []
         missing = self.batch_size
-        while missing and queue.ranges and (self._across_epochs or queue.ranges[0][0] // length <= self.epoch):
+        while missing and queue.ranges and queue.ranges[0][0] // length <= self.epoch:
             start, stop = queue.pop(missing, length)
             batch.append((start, stop))
             missing -= stop - start
-        if missing and not queue.ranges and (self._across_epochs or batch[-1][1] % length):
+        if missing and not queue.ranges and batch[-1][1] % length:
             queue.push_front(batch)  # Only the last batch of an epoch may be short.
             return None
         if batch:
@@ -238,10 +232,6 @@ class DataCursor:
             self._highest_stop = max(self._highest_stop, batch[-1][1])
         self._pass_exhausted = not batch
         return batch
-
-    def end_loader_pass(self) -> None:
-        """Record that the data loader has taken all batches of its current iteration."""
-        self._pass_exhausted = True
 
     def choose_samples_without_server(self) -> None:
         """Queue samples without a server, so that training continues during an outage.

@@ -23,8 +23,8 @@ def warn_about_batches(server: ServerState, member: Member) -> None:
         return
     text = (
         f"workers {_list_names([member, *concerned])} train on identical batches, so they only repeat each other's "
-        "work. Divide the script's work with `loscar server --split-work`, divide its data with `loscar join "
-        "--split-data`, or give each worker a different seed"
+        "work. Let the run split the work, as `loscar launch` and `loscar server --split-work` do, or give each worker "
+        "its own data or seed"
     )
     unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
     if unwarned:

@@ -51,7 +51,6 @@ class ServerLimits:
     """
 
     min_workers: int | None = option(None, "number of workers that round 1 waits for", "N", minimum=1)
-    init_from_worker: str | None = option(None, "take the initial model from this worker, and wait for it", "NAME")
     start_delay_s: float = option(5.0, "without --min-workers, start this long after the last join", "TIME", minimum=0)
     worker_timeout_s: float = option(15.0, "remove a worker that is silent for this long", "TIME", exclusive_minimum=0)
     round_timeout_s: float = option(
@@ -82,8 +81,6 @@ class ServerLimits:
 
     def __post_init__(self) -> None:
         check_bounds(self)
-        if self.init_from_worker is not None and self.initial_model is not None:
-            raise ConfigError("--init-from and --init-from-worker both choose the initial model; use only one of them")
         if self.min_workers is not None and self.min_workers > self.max_workers:
             raise ConfigError(
                 f"--min-workers must be at most --max-workers ({self.max_workers}), got {self.min_workers}"

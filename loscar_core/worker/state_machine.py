@@ -687,7 +687,7 @@ class WorkerStateMachine:
         source = f"the global model of round {round_}" if round_ else "the initial model"
         warning = LogWarning(
             f"the weights of worker {self.membership.name} differed from {source} and were replaced; the server's "
-            "--init-from-worker or --init-from chooses the initial model"
+            "--init-from chooses the initial model"
         )
         return [InitializeModel(self.replica.vector, self.replica.buffers), warning]
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeout(900)
 LENGTH = 400
 STARTUP_TIMEOUT_S = 300.0
 """Startup timeout. Four processes import large libraries at the same time."""
-LIBRARIES = {"datasets": "datasets", "stream": "datasets", "trainer": "transformers", "lightning": "lightning"}
+LIBRARIES = {"datasets": "datasets", "stream": "datasets"}
 """The library that each kind of data source needs."""
 
 
@@ -47,7 +47,7 @@ def recorded_sample_counts(checkpoint: Path) -> Counter[int]:
 @pytest.mark.parametrize(
     "kind",
     [
-        *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("torch", "files", "script")),
+        *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("torch", "files")),
         *map(with_library, LIBRARIES),
     ],
 )

@@ -38,15 +38,15 @@ def step_until(session: loscar.Session, condition: Callable[[], Any]) -> None:
     wait_until(lambda: session.step() or condition(), "the worker's state")
 
 
-def test_chosen_worker_supplies_the_initial_model_although_it_joins_last(
+def test_worker_in_the_first_slot_supplies_the_initial_model_although_it_joins_last(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = processes.server("--min-workers", "1", "--init-from-worker", "trained")
+    server = processes.server("--min-workers", "2")
     fresh, trained = filled(0), filled(3)
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(loscar.join, server.address, fresh, name="fresh")
-        server.wait_for_output("waiting for worker trained")
-        sessions = [loscar.join(server.address, trained, name="trained"), first.result()]
+        first = pool.submit(loscar.join, server.address, fresh, name="fresh", slot=1)
+        server.wait_for_output("fresh joined")
+        sessions = [loscar.join(server.address, trained, name="trained", slot=0), first.result()]
     assert values_of(fresh) == values_of(trained) == {3}
     server.wait_for_output("the initial model comes from worker trained; it replaces the different weights of fresh")
     assert "the weights of worker fresh differed from the initial model and were replaced" in caplog.text

@@ -1,7 +1,7 @@
 """A worker that trains on its assigned part of a dataset and logs the samples that it used.
 
 Usage: `data_split_script.py KIND SERVER FILE PAUSE`. The kinds `torch`, `files`, `datasets` and `stream` select the
-data source of a custom training loop. The kinds `script`, `trainer` and `lightning` select an integration.
+data source of a custom training loop.
 """
 
 from __future__ import annotations
@@ -83,59 +83,8 @@ def custom_loop(kind: str, server: str, model: RecordingModel, name: str) -> Non
                 break
 
 
-def script(server: str, model: RecordingModel, name: str) -> None:
-    """Train with a script whose only change for LOSCAR is the call to `attach`."""
-    with loscar.attach(server, name=name, split_data=True) as run:
-        optimizer, data = torch.optim.SGD(model.parameters(), lr=1e-3), DataLoader(NUMBERS, 4, True, num_workers=2)  # type: ignore[arg-type]
-        while not run.finished:
-            for batch in data:
-                model(**batch)["loss"].backward()
-                optimizer.step()
-                optimizer.zero_grad()
-
-
-def trainer(server: str, model: RecordingModel, name: str) -> None:
-    from transformers import Trainer, TrainingArguments
-
-    from loscar.integrations.huggingface import LoscarCallback
-
-    quiet: dict[str, Any] = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no"}
-    size: dict[str, Any] = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
-    arguments = TrainingArguments(num_train_epochs=10**5, use_cpu=True, **size, **quiet)
-    with LoscarCallback(server, name=name, split_data=True) as callback:
-        Trainer(model, arguments, train_dataset=NUMBERS, callbacks=[callback]).train()  # type: ignore[arg-type]
-
-
-def lightning(server: str, model: RecordingModel, name: str) -> None:
-    from lightning.pytorch import LightningModule, Trainer
-
-    from loscar.integrations.lightning import LoscarCallback
-
-    class Module(LightningModule):
-        def __init__(self) -> None:
-            super().__init__()
-            self.inner = model
-
-        def training_step(self, batch: dict[str, Tensor], _: int) -> Tensor:
-            loss: Tensor = self.inner(**batch)["loss"]
-            return loss
-
-        def configure_optimizers(self) -> Any:
-            return torch.optim.SGD(self.parameters(), lr=1e-3)
-
-    quiet: dict[str, Any] = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
-    callback = LoscarCallback(server, name=name, split_data=True)
-    loader: Any = DataLoader(NUMBERS, 4, shuffle=True, num_workers=2)  # type: ignore[arg-type]
-    Trainer(accelerator="cpu", devices=1, max_epochs=-1, callbacks=[callback], **quiet).fit(Module(), loader)
-
-
 def main(kind: str, server: str, file: str, pause_s: float) -> None:
-    model, name = RecordingModel(file, pause_s), Path(file).stem
-    integrations = {"script": script, "trainer": trainer, "lightning": lightning}
-    if kind in integrations:
-        integrations[kind](server, model, name)
-    else:
-        custom_loop(kind, server, model, name)
+    custom_loop(kind, server, RecordingModel(file, pause_s), Path(file).stem)
 
 
 if __name__ == "__main__":

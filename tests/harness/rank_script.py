@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as Ddp
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import loscar
 from loscar._runner.process import choose_device
@@ -194,23 +193,10 @@ def pieces(server: str) -> None:
             loscar.join(server, model)
 
 
-def shares(server: str) -> None:
-    """Check that `split_data` is rejected when the ranks use a `DistributedSampler`."""
-    model, numbers = model_of(0), TensorDataset(torch.randn(8, 20))
-
-    def train_once() -> None:
-        for (x,) in DataLoader(numbers, 2, sampler=DistributedSampler(numbers)):
-            model(x.to(DEVICE)).sum().backward()
-            torch.optim.SGD(model.parameters(), lr=0.1).step()
-
-    with pytest.raises(loscar.ConfigError, match="several processes"), loscar.attach(server, split_data=True):
-        train_once()
-
-
 if __name__ == "__main__":
     backends = {"cpu": "gloo", DEVICE.type: dist.Backend.default_device_backend_map[DEVICE.type]}
     backend = ",".join(map(":".join, backends.items()))
     dist.init_process_group(backend, f"file://{os.environ['LOSCAR_STORE']}", rank=RANK, world_size=2)
-    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr, shares)}
+    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr)}
     scenarios[sys.argv[1]](sys.argv[2])
     dist.destroy_process_group()  # otherwise its threads may abort the process at its end

@@ -5,8 +5,7 @@ from __future__ import annotations
 import gc
 import signal
 import sys
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
 from loscar._attach import startup
-from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.model_discovery import live_instances
 from loscar_core.errors import ConfigError, ModelMismatchError
 
@@ -62,11 +60,11 @@ def start_attached(processes: Processes, server: Server, *command: str | Path) -
     return processes.loscar("join", server.address, "--", *map(str, command))
 
 
-def test_unmodified_scripts_join_through_the_worker_command(processes: Processes, script: Path, tmp_path: Path) -> None:
+def test_unmodified_scripts_join_through_the_join_command(processes: Processes, script: Path, tmp_path: Path) -> None:
     """After the run, the scripts skip the remaining training data, test on all data, and save the global model."""
     server = processes.server("--min-workers", "2", "--duration", "2s", "--linger", "100s")
     files = [tmp_path / f"{seed}.pt" for seed in range(2)]
-    arguments = ("join", server.address, "--split-data", "--", sys.executable, str(script))
+    arguments = ("join", server.address, "--", sys.executable, str(script))
     workers = [processes.loscar(*arguments, str(file), str(seed), "300") for seed, file in enumerate(files)]
     for worker in workers:
         assert worker.wait() == 0, worker.err
@@ -74,9 +72,7 @@ def test_unmodified_scripts_join_through_the_worker_command(processes: Processes
         assert worker.err.count("joined run") == 1
     first, second = (torch.load(file) for file in files)
     assert all(torch.equal(first[name], second[name]) for name in first)
-    status = status_of(server.address)
-    assert status.phase == "finished"
-    assert status.epochs > 1, "the workers split the data"
+    assert status_of(server.address).phase == "finished"
 
 
 @pytest.mark.slow
@@ -155,9 +151,9 @@ def test_command_without_training_and_misplaced_options_are_rejected(processes: 
     wrong = processes.loscar("join", "--lr", "0.1", "--", "true")
     assert wrong.wait() == ConfigError.exit_code
     assert "--lr applies only to a task" in wrong.err
-    alone = processes.loscar("join", "--split-data")
+    alone = processes.loscar("join", "--exit-on-finish")
     assert alone.wait() == ConfigError.exit_code
-    assert "--split-data applies only to a command" in alone.err
+    assert "--exit-on-finish applies only to a command" in alone.err
     unused = processes.loscar("join", "--metrics", "127.0.0.1:0", "--", "true")
     assert unused.wait() == ConfigError.exit_code
     assert "--metrics applies only to a task" in unused.err
@@ -393,119 +389,20 @@ def train_master_weights() -> None:
     SGD([model.weight.detach().clone().requires_grad_()], lr=0.1).step()
 
 
-def train_without_shuffling() -> None:
-    (x,) = next(iter(DataLoader(TensorDataset(torch.randn(4, 3)), batch_size=4)))
-    model = nn.Linear(3, 1)
-    model(x).mean().backward()
-    SGD(model.parameters(), lr=0.1).step()
-
-
 @pytest.mark.parametrize(
     ("train", "message"),
     [
         (train_identical_models, "two optimizers train models that look alike"),
         (train_master_weights, "trains master weights"),
         (int, "no PyTorch optimizer"),
-        (train_without_shuffling, "no DataLoader shuffles a dataset"),
     ],
 )
 def test_attach_rejects_unsupported_loops(train: object, message: str) -> None:
     with (
         pytest.raises(ConfigError, match=message),
-        loscar.attach("127.0.0.1:1", split_data=train is train_without_shuffling),
+        loscar.attach("127.0.0.1:1"),
     ):
         train()  # type: ignore[operator]
-
-
-def test_split_loader_stays_usable_after_its_run() -> None:
-    """Without a session, the loader yields every sample once. A later run splits it again, as in a notebook."""
-    loader = DataLoader(TensorDataset(torch.arange(10)), batch_size=4, shuffle=True)
-    for _ in range(2):
-        splitter = DataLoaderSplitter(lambda: None)
-        with splitter.patch_data_loaders():
-            assert sorted(torch.cat([numbers for (numbers,) in loader]).tolist()) == list(range(10))
-        splitter.require_shuffled_loader()
-
-
-def indexed_loader(length: int, batch_size: int) -> DataLoader[Any]:
-    return DataLoader(TensorDataset(torch.randn(length, 4), torch.arange(length)), batch_size, shuffle=True)
-
-
-@pytest.fixture
-def train_step(processes: Processes) -> Iterator[Callable[[Tensor], None]]:
-    """Yield a function that takes one step within `attach(split_data=True)`."""
-    server = processes.server("--min-workers", "1", "--duration", "1h")
-    model = nn.Linear(4, 1)
-    optimizer = SGD(model.parameters(), lr=0.01)
-
-    def step(inputs: Tensor) -> None:
-        model(inputs).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-
-    with loscar.attach(server.address, split_data=True):
-        yield step
-    assert status_of(server.address).epochs > 0, "the server has assigned data"
-
-
-def test_order_of_split_data_follows_the_seeds_of_the_script_and_the_run(processes: Processes) -> None:
-    def assigned_order(script_seed: int, run_seed: int, loader_seed: int | None = None) -> list[int]:
-        server = processes.server("--min-workers", "1", "--duration", "1h", "--seed", str(run_seed))
-        torch.manual_seed(script_seed)
-        model = nn.Linear(4, 1)
-        optimizer = SGD(model.parameters(), lr=0.01)
-        generator = None if loader_seed is None else torch.Generator().manual_seed(loader_seed)
-        order: list[int] = []
-        with loscar.attach(server.address, split_data=True):
-            for indices in DataLoader(range(32), 8, shuffle=True, generator=generator):  # type: ignore[arg-type, var-annotated]
-                order += indices.tolist()
-                optimizer.step()
-        return order[8:]  # The first batch is read before the script joins.
-
-    orders = [assigned_order(*seeds) for seeds in ((0, 0), (1, 0), (0, 1), (1, 1), (0, 0, 7))]
-    assert len(set(map(tuple, orders))) == len(orders)
-    assert assigned_order(0, 0) == orders[0]
-
-
-def test_loaders_of_equal_length_are_read_together_in_different_orders(train_step: Callable[[Tensor], None]) -> None:
-    first, second = indexed_loader(64, 8), indexed_loader(64, 8)
-    for left, right in ((first, second), (first, first)):
-        for (a, a_indices), (b, b_indices) in zip(left, right, strict=True):
-            assert not torch.equal(a_indices, b_indices)
-            train_step(a - b)
-
-
-def test_batch_size_changes_between_epochs(train_step: Callable[[Tensor], None]) -> None:
-    for batch_size in (8, 16, 4):
-        for inputs, _ in indexed_loader(64, batch_size):
-            assert len(inputs) == batch_size
-            train_step(inputs)
-
-
-def test_passes_without_steps_yield_each_sample_once(train_step: Callable[[Tensor], None]) -> None:
-    """Gradients are enabled while the loader is read, as when `no_grad` is used inside the loop."""
-    train, trained = indexed_loader(50, 8), Counter[int]()
-    for epoch in range(6):
-        for inputs, indices in train:
-            train_step(inputs)
-            trained.update(indices.tolist() if epoch else [])
-        for loader in (train, indexed_loader(50, 7), indexed_loader(30, 8)):
-            evaluated = torch.cat([indices for _, indices in loader])
-            assert sorted(evaluated.tolist()) == list(range(len(loader.dataset)))  # type: ignore[arg-type]
-    assert max(trained.values()) - min(trained.values()) <= 2, "the data assignment covers complete epochs"
-
-
-def test_unshuffled_training_beside_shuffled_validation_is_reported(
-    processes: Processes, caplog: pytest.LogCaptureFixture
-) -> None:
-    server = processes.server("--min-workers", "1", "--duration", "1h")
-    model = nn.Linear(4, 1)
-    optimizer = SGD(model.parameters(), lr=0.01)
-    with loscar.attach(server.address, split_data=True):
-        list(indexed_loader(8, 4))
-        for _ in range(101):
-            optimizer.step()
-    assert "the data is not split among the workers" in caplog.text
 
 
 EXIT_PROBE = """

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes, Server, departures, status_of
+from processes import Processes, Server, departures
 from safetensors.numpy import load_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
@@ -201,7 +201,7 @@ def test_lightning_with_the_same_max_steps_as_the_run_saves_the_global_model(
     server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--max-steps", "40")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", save_last=True, every_n_epochs=1000)
-    callback = LoscarCallback(server.address, name="lightning", split_data=True)
+    callback = LoscarCallback(server.address, name="lightning")
     scheduler = loscar.lr_scheduler(
         module.configure_optimizers(), callback, shape="linear", warmup_ratio=0, min_lr_ratio=0
     )
@@ -210,7 +210,6 @@ def test_lightning_with_the_same_max_steps_as_the_run_saves_the_global_model(
     trainer = lightning_trainer(lightning, tmp_path, callback, saver, max_steps=40, enable_checkpointing=True)
     with second_worker(server, other, other.inner, step_s=0.25):  # The trainer must be the first to take 40 steps.
         trainer.fit(module, DataLoader(Samples(), 4, shuffle=True))
-    assert 4 <= status_of(server.address).epochs <= 5, "the other worker does not use the split data"
     assert scheduler.get_last_lr()[0] < 0.0003, "39 or 40 of the 40 steps were taken"
     assert module.inner.vector().tobytes() == other.inner.vector().tobytes()
     saved = torch.load(tmp_path / "saved" / "last.ckpt", weights_only=False)["state_dict"]
@@ -437,11 +436,10 @@ def test_huggingface_with_the_same_max_steps_as_the_run_ends_with_the_global_mod
 
     server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--max-steps", "40")
     model, other = Net(), Net(1)
-    callback = LoscarCallback(server.address, name="huggingface", split_data=True)
+    callback = LoscarCallback(server.address, name="huggingface")
     with second_worker(server, other, other, step_s=0.25):  # Its steps during a stall of the trainer count too.
         huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=40).train()
     assert model.vector().tobytes() == other.vector().tobytes()
-    assert 4 <= status_of(server.address).epochs <= 5, "the other worker does not use the split data"
 
 
 def test_huggingface_evaluates_saves_and_schedules_over_the_run(

@@ -71,12 +71,8 @@ def test_several_ranks_need_no_subclass_of_session() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", ["pieces", "shares"])
-def test_unsupported_features_are_rejected_for_a_process_group(
-    processes: Processes, tmp_path: Path, scenario: str
-) -> None:
-    """A process group supports neither sharded parameters nor split data."""
-    for process in start_ranks(processes, tmp_path, scenario, "127.0.0.1:1"):
+def test_sharded_parameters_are_rejected(processes: Processes, tmp_path: Path) -> None:
+    for process in start_ranks(processes, tmp_path, "pieces", "127.0.0.1:1"):
         assert process.wait(WAIT_S) == 0, process.err
 
 

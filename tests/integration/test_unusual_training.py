@@ -1,4 +1,4 @@
-"""Tests of scripts that step during the backward pass, train tensors outside modules, or use other samplers."""
+"""Tests of scripts that step during the backward pass or train tensors outside modules."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, status_of
+from processes import Processes
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, DistributedSampler
 
 import loscar
-from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.model_discovery import find_model, record_optimizer_order
 from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
@@ -166,81 +164,3 @@ def test_wrappers_do_not_change_tensor_names() -> None:
         model = wrap(Scaled())
         assert names_of(find_model([SGD(model.parameters())])) == names_of(Scaled())
         assert names_of(nn.Sequential(model)) == names_of(nn.Sequential(Scaled()))
-
-
-class ReversedSampler(DistributedSampler[int]):
-    def __iter__(self) -> Iterator[int]:
-        return reversed(list(super().__iter__()))
-
-
-class RepeatingSampler(DistributedSampler[int]):
-    def __iter__(self) -> Iterator[int]:
-        return (index // 2 for index in super().__iter__())
-
-
-class LoaderWithOwnIter(DataLoader[int]):
-    def __iter__(self) -> Any:
-        return self._get_iterator()
-
-
-NUMBERS: Any = list(range(40))
-
-
-@pytest.mark.parametrize("loader_class", [DataLoader, LoaderWithOwnIter])
-@pytest.mark.parametrize("sampler_class", [DistributedSampler, ReversedSampler])
-def test_distributed_sampler_with_one_replica_is_split(loader_class: Any, sampler_class: Any) -> None:
-    loader = loader_class(NUMBERS, 4, sampler=sampler_class(NUMBERS, num_replicas=1, rank=0))
-    splitter = DataLoaderSplitter(lambda: None)
-    with splitter.patch_data_loaders():
-        assert sorted(torch.cat(list(loader)).tolist()) == NUMBERS
-    splitter.require_shuffled_loader()
-    loader.batch_sampler.sampler.set_epoch(3)
-    assert loader.sampler.epoch == 3
-
-
-@pytest.mark.parametrize(
-    "sampler",
-    [
-        DistributedSampler(NUMBERS, num_replicas=2, rank=0),
-        DistributedSampler(NUMBERS, num_replicas=1, rank=0, shuffle=False),
-        RepeatingSampler(NUMBERS, num_replicas=1, rank=0),
-    ],
-)
-def test_sampler_that_does_not_only_shuffle_is_not_replaced(sampler: DistributedSampler[int]) -> None:
-    splitter = DataLoaderSplitter(lambda: None)
-    with splitter.patch_data_loaders():
-        assert torch.cat(list(DataLoader(NUMBERS, 4, sampler=sampler))).tolist() == list(sampler)
-    with pytest.raises(ConfigError, match="nothing to split"):
-        splitter.require_shuffled_loader()
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("distributed", [True, False])
-def test_stateful_loader_is_split_and_resumes(processes: Processes, distributed: bool) -> None:
-    stateful = pytest.importorskip("torchdata.stateful_dataloader")
-
-    def make_loader() -> Any:
-        sampler = stateful.sampler.StatefulDistributedSampler(NUMBERS, num_replicas=1, rank=0)
-        options = {"sampler": sampler} if distributed else {"shuffle": True}
-        return stateful.StatefulDataLoader(NUMBERS, 4, **options)
-
-    def train(loader: Any, max_batches: int = 100) -> int:
-        for count, numbers in enumerate(loader, 1):
-            model(numbers[:, None] / 40).mean().backward()
-            optimizer.step()
-            if count == max_batches:
-                break
-        return count
-
-    server = processes.server("--min-workers", "1", "--duration", "1h")
-    model = nn.Linear(1, 1)
-    optimizer = SGD(model.parameters())
-    loader = make_loader()
-    train(loader, 3)
-    with loscar.attach(server.address, split_data=True):
-        for _ in range(2):  # The first state was saved without splitting, and the second with it.
-            state, loader = loader.state_dict(), make_loader()
-            loader.load_state_dict(state)
-            assert [train(loader), train(loader), train(loader, 3)] == [7, 10, 3]
-    assert status_of(server.address).epochs > 0, "the server has assigned data"

@@ -148,7 +148,7 @@ def test_all_kinds_of_workers_end_with_the_model_of_the_server(machine: Machine)
     (machine.directory / "train.py").write_text(UNCHANGED_SCRIPT, encoding="utf-8")
     (machine.directory / "url.txt").write_text(url, encoding="utf-16")  # As Windows PowerShell writes it.
     task = ("join", url, "--task", "tiny_task:Tiny", "--step-time", "5ms")
-    command = ("join", "@url.txt", "--split-data", "--exit-on-finish")
+    command = ("join", "@url.txt", "--exit-on-finish")
     workers = [
         Machine(machine.processes, machine.directory, False).loscar(*task, "--save-model", "host.safetensors"),
         machine.loscar(*task, "--save-model", "task.safetensors", "--output", "run", "--metrics", "127.0.0.1:0"),

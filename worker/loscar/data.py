@@ -6,13 +6,13 @@ thread reports them and fetches more with its heartbeats.
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Iterator
-from typing import Any
 
 from loscar._sync.connection import Connection
 from loscar._sync.model_sync import ModelSync
-from loscar_core.data.sample_ranges import UNBOUNDED_RANGE_END, DataAssignment, SampleRange, sample_indices
+from loscar_core.data.sample_ranges import DataAssignment, SampleRange, sample_indices
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN
 
@@ -65,33 +65,12 @@ class AssignedBatchSampler:
         return (self._cursor.spec.length + self.batch_size - 1) // self.batch_size
 
     def __iter__(self) -> Iterator[list[int]]:
-        return self._iter_batches()
-
-    def iter_across_epochs(self, num_batches: int, num_unassigned: int) -> Iterator[list[int]]:
-        """Yield a fixed number of full batches, continuing into the next epoch if necessary.
-
-        Args:
-            num_batches: Number of batches to yield.
-            num_unassigned: Number of further batches that the training loop reads from another source in this pass.
-        """
-        yield from self._iter_batches(num_batches, across_epochs=True, external_batches=num_unassigned)
-        with self._condition:
-            self._cursor.end_loader_pass()
-
-    def iter_items(self) -> Iterator[int]:
-        """Yield single indices for one epoch. An item counts as trained when the next one is requested."""
-        for [index] in self:
-            yield index
-            with self._condition:
-                self._cursor.mark_trained(1)
-
-    def _iter_batches(self, max_batches: int = UNBOUNDED_RANGE_END, **pass_options: Any) -> Iterator[list[int]]:
         cursor = self._cursor
         spec = cursor.spec
         with self._condition:
-            pass_number = cursor.begin_loader_pass(batch_size=self.batch_size, **pass_options)
-        for num_yielded in range(max_batches):
-            if num_yielded and self._sync.finished and max_batches == UNBOUNDED_RANGE_END:
+            pass_number = cursor.begin_loader_pass(batch_size=self.batch_size)
+        for num_yielded in itertools.count():
+            if num_yielded and self._sync.finished:
                 return
             if pass_number != cursor.num_passes:
                 raise ConfigError(f"two loaders read the dataset {spec.name!r} at the same time").with_hint(
@@ -101,6 +80,13 @@ class AssignedBatchSampler:
             if not ranges:
                 return
             yield [index for span in ranges for index in sample_indices(span, spec.length, cursor.seed)]
+
+    def iter_items(self) -> Iterator[int]:
+        """Yield single indices for one epoch. An item counts as trained when the next one is requested."""
+        for [index] in self:
+            yield index
+            with self._condition:
+                self._cursor.mark_trained(1)
 
     def _next_ranges(self) -> list[SampleRange]:
         """Return the next batch as ranges of the shuffled dataset, waiting for the server if none are assigned."""

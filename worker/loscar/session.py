@@ -27,7 +27,7 @@ from torch.optim import Optimizer
 from typing_extensions import Self
 
 from loscar._sync.allreduce import AllReduce
-from loscar._sync.ddp_ranks import RankBroadcast, multi_rank_split_error
+from loscar._sync.ddp_ranks import RankBroadcast
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.pickled_session import PickledSessionStub
 from loscar._sync.progress_log import ProgressLogger
@@ -567,7 +567,10 @@ class Session:
 
     def _make_sampler(self, spec: DataAssignment, batch_size: int) -> AssignedBatchSampler:
         if self._ranks is not None:
-            raise multi_rank_split_error()
+            raise ConfigError("the server cannot split the data for several processes that are one worker").with_hint(
+                "split the data with torch's DistributedSampler, or make each rank a separate worker with "
+                "join(process_group=None)"
+            )
         if not self._is_open:
             raise SessionFailedError("data can only be split in the process that has joined, until the session closes")
         return AssignedBatchSampler(spec, batch_size, self._servers.primary_connection, self._servers.primary)

@@ -49,7 +49,7 @@ COMMAND_GROUPS = {
         ),
         "join": Command(
             "add this machine to a run",
-            main_options=("--name", "--split-data", "--exit-on-finish", "--max-bandwidth", "--task"),
+            main_options=("--name", "--max-bandwidth", "--task"),
             examples=(
                 "loscar join loscar://... -- python train.py",
                 "loscar join loscar://... --task digits",

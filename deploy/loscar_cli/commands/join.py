@@ -23,8 +23,6 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_training_command(parser)
     options.add_dataclass_options(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size", "server"))
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
-    text = "split the data of COMMAND's shuffling DataLoader among the workers; all need the same dataset"
-    parser.add_argument("--split-data", action="store_true", help=text)
     text = "terminate COMMAND when the run finishes; for loops that never end by themselves"
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
     text = "write the final metrics and a log of the rounds into this run directory"
@@ -45,9 +43,8 @@ def run(args: Namespace) -> int:
         from loscar_cli.launch.script import run_command
 
         return run_command(args)
-    for name in ("split_data", "exit_on_finish"):
-        if getattr(args, name):
-            raise ConfigError(f"{options.to_flag(name)} applies only to a command, not to a task")
+    if args.exit_on_finish:
+        raise ConfigError("--exit-on-finish applies only to a command, not to a task")
     if args.task is None:
         raise ConfigError("a worker needs a command or --task").with_hint(
             "add `-- python train.py` to run your training script, or `--task digits` to train the demo"

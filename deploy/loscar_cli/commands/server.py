@@ -26,7 +26,7 @@ _CHECKPOINT_OPTIONS = ("checkpoint_dir", "checkpoint_every", "keep_checkpoints",
 
 def add_arguments(parser: ArgumentParser) -> None:
     options.add_dataclass_options(parser, ServerOptions, exclude=_CHECKPOINT_OPTIONS)
-    options.add_dataclass_options(parser, ServerLimits, "init_from_worker", "min_workers")
+    options.add_dataclass_options(parser, ServerLimits, "min_workers")
     options.add_json_option(parser, "print the server's addresses as JSON")
     parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory for `loscar report`")
     options.add_dashboard_option(parser)
@@ -35,9 +35,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_timeout_options(parser)
     options.add_dataclass_options(parser.add_argument_group("checkpoints"), ServerOptions, *_CHECKPOINT_OPTIONS)
     limits = parser.add_argument_group("limits")
-    options.add_dataclass_options(
-        limits, ServerLimits, exclude=("min_workers", "init_from_worker", *options.TIMEOUT_OPTIONS)
-    )
+    options.add_dataclass_options(limits, ServerLimits, exclude=("min_workers", *options.TIMEOUT_OPTIONS))
     options.add_dataclass_options(limits, StreamLimits)
     options.add_server_security(parser)
 

@@ -65,7 +65,6 @@ def run_command(args: Namespace) -> int:
         attach_config = {
             "options": join_options,
             "network": network,
-            "split_data": args.split_data,
             "exit_on_finish": args.exit_on_finish,
             "joined": str(joined_marker),
             "final_model": {"path": resolve_model_path(args.save_model), "directory": str(Path.cwd())},

@@ -70,7 +70,6 @@ class Recovery(PhaseHandler):
         self._reports: dict[int, ReplicaReport] = {}
         self._all_reports: dict[bytes, ReplicaReport] = {}  # The latest report of each worker, even if it has left.
         self._since_s = server.now  # Start of the wait for a majority.
-        self._reported_missing_donor = False
         self._transfer: IncomingWorkerSnapshot | None = None
         self._interrupted: IncomingWorkerSnapshot | None = None  # The last upload, if its stream has ended.
         self._donor_failed = False
@@ -116,8 +115,7 @@ class Recovery(PhaseHandler):
     @property
     def num_workers_awaited_at_start(self) -> int:
         num_workers, min_workers = len(self.members), self.limits.min_workers or 0
-        is_source_missing = self.limits.init_from_worker is not None and self._chosen_donor() is None
-        return max(int(is_source_missing), min_workers - num_workers) if self.server.phase is ServerPhase.WAITING else 0
+        return max(0, min_workers - num_workers) if self.server.phase is ServerPhase.WAITING else 0
 
     def num_workers_awaited_by(self, member: Member) -> int:
         return (
@@ -163,31 +161,17 @@ class Recovery(PhaseHandler):
         """Request the initial model from a worker once enough workers have joined."""
         if not (self.members.by_peer and self.server.has_enough_workers()):
             return
-        if (chosen := self._chosen_donor()) is not None:
-            self._request_snapshot(chosen, SnapshotKind.INITIAL_MODEL)
-        elif self.limits.init_from_worker is not None:
-            if not self._reported_missing_donor:
-                self._reported_missing_donor = True
-                self.server.log(f"waiting for worker {self.limits.init_from_worker}, which has the initial model")
-        else:
-            workers = self.members.workers()
-            # Prefer a worker that was sent the run's initial model before. If a worker has failed to deliver, prefer
-            # the others, since it may have come back.
-            donor = min(
-                workers,
-                key=lambda member: (member.peer if self._donor_failed else 0, -member.hello.position.term, member.slot),
-            )
-            if not self._donor_failed:  # Among workers with equal weights, the nearest is probably fastest.
-                same_weights = [
-                    member for member in workers if member.hello.vector_checksum == donor.hello.vector_checksum
-                ]
-                donor = min(same_weights, key=lambda m: (m.hello.is_bandwidth_limited, m.stats.speed.rtt_s or math.inf))
-            self._request_snapshot(donor, SnapshotKind.INITIAL_MODEL)
-
-    def _chosen_donor(self) -> Member | None:
-        """Return the member that `--init-from-worker` names, if it has joined."""
-        name = self.limits.init_from_worker
-        return None if name is None else self.members.names.by_name.get(name)
+        workers = self.members.workers()
+        # Prefer a worker that was sent the run's initial model before. If a worker has failed to deliver, prefer
+        # the others, since it may have come back.
+        donor = min(
+            workers,
+            key=lambda member: (member.peer if self._donor_failed else 0, -member.hello.position.term, member.slot),
+        )
+        if not self._donor_failed:  # Among workers with equal weights, the nearest is probably fastest.
+            same_weights = [member for member in workers if member.hello.vector_checksum == donor.hello.vector_checksum]
+            donor = min(same_weights, key=lambda m: (m.hello.is_bandwidth_limited, m.stats.speed.rtt_s or math.inf))
+        self._request_snapshot(donor, SnapshotKind.INITIAL_MODEL)
 
     @property
     def _majority_deadline_s(self) -> float:
@@ -240,8 +224,8 @@ class Recovery(PhaseHandler):
         )
 
     def _report_unused_initial_model(self) -> None:
-        if self.limits.initial_model is not None or self.limits.init_from_worker is not None:
-            self.server.log("--init-from and --init-from-worker have no effect, since the run has begun already")
+        if self.limits.initial_model is not None:
+            self.server.log("--init-from has no effect, since the run has begun already")
 
     def _restart_as_new_run(self) -> None:
         """Return to waiting for a new run, because no worker with a replica has reconnected."""

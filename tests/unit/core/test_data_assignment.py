@@ -311,7 +311,6 @@ def test_empty_dataset_and_unbounded_ranges_are_rejected() -> None:
 def test_false_report_near_the_maximum_index_does_not_break_other_workers() -> None:
     for false_index in (UNBOUNDED_RANGE_END - 1, UNBOUNDED_RANGE_END // 2 - 1, UNBOUNDED_RANGE_END // 4 - 1):
         dispatcher, cursor = DataDispatcher(LEASE_S), DataCursor(DataAssignment("data", 100), 4)
-        cursor.begin_loader_pass(across_epochs=True)
         for false_report in (
             DataAssignment("data", 100, low_watermark=false_index),
             DataAssignment("data", 100, assigned=((0, false_index),)),
@@ -319,6 +318,7 @@ def test_false_report_near_the_maximum_index_does_not_break_other_workers() -> N
             with contextlib.suppress(MalformedMessageError):
                 dispatcher.on_progress_report(b"liar", false_report, 0.0)
             cursor.on_reply(dispatcher.on_progress_report(b"honest", cursor.make_report(), 0.0))
+            cursor.begin_loader_pass()
             assert cursor.next_batch()
             cursor.mark_trained(1)
 

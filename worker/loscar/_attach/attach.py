@@ -21,7 +21,6 @@ from torch.optim import Optimizer
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
-from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.loader_watcher import LoaderWatcher
 from loscar._attach.loop_gate import LoopGate
 from loscar._attach.model_discovery import (
@@ -45,9 +44,6 @@ from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
 
-DATA_SPLIT_WARNING_STEP = 100
-"""The step at which `split_data` logs a warning if no loader has read assigned samples yet."""
-
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 """Optimizers whose models have joined from this process. Optimizers that joined together map to the same object."""
 
@@ -69,7 +65,6 @@ class AttachContext:
     Args:
         servers: The server address, or None to use the environment variable LOSCAR_JOIN.
         exit_on_finish: Whether to exit the block at the first step after the run has finished.
-        split_data: Whether shuffled `DataLoader`s read the samples that the server assigns to this worker.
         options: Further keyword arguments for `loscar.join`.
         joined_marker: A file to create after joining, which informs the parent process.
         on_join: Called with the session after joining.
@@ -83,7 +78,6 @@ class AttachContext:
         servers: str | None,
         *,
         exit_on_finish: bool,
-        split_data: bool,
         options: dict[str, Any],
         joined_marker: Path | None = None,
         on_join: Callable[[Session], None] = lambda _: None,
@@ -102,7 +96,6 @@ class AttachContext:
         self._synced_ids: set[int] = set()  # Ids of the averaged parameters.
         self._gate: LoopGate | None = None
         self._data = LoaderWatcher(lambda: self._gate)
-        self._splitter = DataLoaderSplitter(lambda: self.session) if split_data else None
         self._loader_patch = ExitStack()
 
     @property
@@ -117,15 +110,12 @@ class AttachContext:
 
     def __enter__(self) -> Self:
         check_private_api()
-        if self._splitter is None:  # With split data, only the batches from before joining can be identical.
-            self._batches.start()
+        self._batches.start()
         self._schedule.start()
         pre_step_hook.add_listener(self._before_step)
         self._loader_patch.enter_context(record_optimizer_order())
         self._gate = LoopGate()
         self._data.start()
-        if self._splitter is not None:
-            self._loader_patch.enter_context(self._splitter.patch_data_loaders())
         return self
 
     def __exit__(
@@ -158,8 +148,6 @@ class AttachContext:
         if optimizer is not self._step_optimizer and optimizer not in self._unrelated:
             self._on_other_optimizer(optimizer, self.session)
         if optimizer is self._step_optimizer:
-            if self._splitter is not None and self.session.steps == DATA_SPLIT_WARNING_STEP:
-                self._splitter.warn_if_unused()
             self._start_gate_if_needed(self.session, optimizer)
         if self._exit_on_finish and self.session.finished and optimizer not in self._unrelated:
             raise RunFinishedExit
@@ -191,7 +179,7 @@ class AttachContext:
         elif self._gate.loop is not None:
             return
         elif session.status.splits_work:
-            self._gate.start(session, optimizer, split_data=self._splitter is not None)
+            self._gate.start(session, optimizer)
         else:
             self._gate.close()  # Training runs without any patches until the run has finished.
             self._gate = None
@@ -231,8 +219,6 @@ class AttachContext:
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(
                 "start the script without `loscar join`, or remove the script's own call to join the run"
             )
-        if self._splitter is not None:
-            self._splitter.require_shuffled_loader()
         separate_trainer_checkpoints(self._options.get("name"))
         # A GAN's critic may be frozen while the generator takes the first step.
         frozen = [
@@ -288,7 +274,6 @@ def attach(
     servers: str | None = None,
     *,
     exit_on_finish: bool = False,
-    split_data: bool = False,
     **options: Any,
 ) -> AttachContext:
     """Return a context manager in which the first model that a PyTorch optimizer trains joins a run.
@@ -308,8 +293,6 @@ def attach(
             LOSCAR_JOIN.
         exit_on_finish: Whether to exit the block as soon as the run has finished, which also works for loops without a
             `DataLoader`. This skips whatever the library does after its loop, such as saving.
-        split_data: Whether to divide the data among the workers. All workers must have the same dataset. Every
-            `DataLoader` with `shuffle=True` then reads the samples that the server assigns to this worker.
         **options: Further keyword arguments for `loscar.join`.
 
     Returns:
@@ -317,8 +300,8 @@ def attach(
             be passed to `loscar.lr_scheduler` in place of a session.
 
     Raises:
-        ConfigError: At the first step, if the optimizer trains a copy of the weights, or if `split_data` finds no
-            shuffled loader. On exit, if no optimizer has taken a step.
+        ConfigError: At the first step, if the optimizer trains a copy of the weights. On exit, if no optimizer has
+            taken a step.
         LoscarError: At any step, for the same reasons as in `loscar.join` and `Session.step`.
 
     Example:
@@ -330,7 +313,7 @@ def attach(
         >>> run.finished
         True
     """
-    return AttachContext(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
+    return AttachContext(servers, exit_on_finish=exit_on_finish, options=options)
 
 
 __all__ = ["AttachContext", "attach"]

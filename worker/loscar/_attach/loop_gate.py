@@ -79,7 +79,7 @@ class LoopGate:
         if len(history.setup_stacks) == 1 and self.loop is None and not history.backward_sites:
             history.setup_stacks.append(current_stack())
 
-    def start(self, session: Session, optimizer: Optimizer, *, split_data: bool = False) -> None:
+    def start(self, session: Session, optimizer: Optimizer) -> None:
         """Begin to skip work. Call this before a step of `optimizer` or a trainer's first pass, in the training thread.
 
         Raises:
@@ -92,8 +92,6 @@ class LoopGate:
                 "the run has finished, so the script's remaining training steps are skipped; "
                 "--exit-on-finish would end the script now, without its own evaluation and saving"
             )
-        elif split_data:
-            raise cannot_split_error("split_data would give the machines different batches", "remove that option")
         elif self._is_in_backward:
             raise cannot_split_error(*STEP_IN_BACKWARD)
         elif session.internals.ranks is not None:
@@ -314,13 +312,13 @@ def should_compute(batch: object = None) -> bool:
     return _open_gates[-1].should_compute(batch, sys._getframe(1)) if _open_gates else True
 
 
-def start_gate_if_splitting(session: Session, optimizer: Optimizer, *, split_data: bool) -> LoopGate | None:
+def start_gate_if_splitting(session: Session, optimizer: Optimizer) -> LoopGate | None:
     """Return a started gate for a trainer's callback if the run splits the work, and otherwise None."""
     if session.finished or not session.status.splits_work:
         return None
     gate = LoopGate()
     try:
-        gate.start(session, unwrap_optimizer(optimizer), split_data=split_data)
+        gate.start(session, unwrap_optimizer(optimizer))
     except BaseException as error:
         gate.close(error)
         raise

@@ -40,13 +40,6 @@ SHORT_MESSAGE_BYTES = 2048
 """Size of the fixed buffer in which small outcomes are broadcast."""
 
 
-def multi_rank_split_error() -> ConfigError:
-    return ConfigError("the server cannot split the data for several processes that are one worker").with_hint(
-        "split the data with torch's DistributedSampler, or make each rank a separate worker with "
-        "join(process_group=None)"
-    )
-
-
 def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | None) -> ProcessGroup | None:
     """Return the group of processes that form one worker, or None if this process is a worker by itself.
 

@@ -31,7 +31,6 @@ PRIVATE_NAMES = {
     "torch.nn:Module._compiled_call_impl": "intercepted forward passes (patched)",
     "torch.utils._pytree:tree_map_only": "nested inputs and outputs",
     "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__": "batch fingerprints (patched)",
-    "torch.utils.data.dataloader:_BaseDataLoaderIter._reset": "split data (patched)",
     "torch:Tensor._version": "changes of tensors",
 }
 """What each name is needed for. `_find_missing` also checks the attributes of instances, and `find_update_rule`."""

@@ -18,7 +18,6 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 from typing_extensions import Self
 
-from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
 from loscar._join import join
 from loscar._runner.checkpoint import save_worker_checkpoint
@@ -56,8 +55,6 @@ class LoscarCallback(TrainerCallback):
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
             LOSCAR_JOIN.
-        split_data: Whether the server divides the training samples among the workers. All workers must have the same
-            dataset.
         **options: Further keyword arguments for `loscar.join`. A `state_dict` applies only to the first `train()`, and
             takes precedence over a checkpoint's state.
 
@@ -65,7 +62,7 @@ class LoscarCallback(TrainerCallback):
         session: The session of the latest `train()`, or None before the first.
 
     Raises:
-        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP, or if `split_data` finds no shuffled loader.
+        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP.
         LoscarError: From `train()`, for the same reasons as in `loscar.join` and `Session.step`.
         OSError: From `train()`, if `loscar.pt` cannot be written.
 
@@ -82,12 +79,11 @@ class LoscarCallback(TrainerCallback):
         True
     """
 
-    def __init__(self, servers: str | None, *, split_data: bool = False, **options: Any) -> None:
+    def __init__(self, servers: str | None, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self._options = options
-        self._split_data = split_data
         self._global_model_scope = ExitStack()  # Open while the module holds the global model.
         self._gate: LoopGate | None = None
         self._stopped = False  # Whether this worker has taken its last step.
@@ -144,16 +140,11 @@ class LoscarCallback(TrainerCallback):
         self._stopped = False
         self._start = state.global_step, self.progress or 0.0
         self._bar = None
-        self._gate = start_gate_if_splitting(self.session, kwargs["optimizer"], split_data=self._split_data)
+        self._gate = start_gate_if_splitting(self.session, kwargs["optimizer"])
         if self._gate is not None:  # All workers follow the trainer's own data order and schedule.
             return
         sampler = get_sampler(loader)
-        if self._split_data:
-            splitter = DataLoaderSplitter(lambda: self.session, assume_training=True)
-            splitter.install_sampler(loader)
-            splitter.require_shuffled_loader()
-            args.ignore_data_skip = True  # The server tracks which samples have been trained.
-        elif isinstance(sampler, SeedableRandomSampler):  # All workers would otherwise use the same seed.
+        if isinstance(sampler, SeedableRandomSampler):  # All workers would otherwise use the same seed.
             sampler.initial_seed += 1_000_003 * self.session.slot  # A large stride, because the epoch is added too.
         if isinstance(kwargs["lr_scheduler"], LambdaLR):
             self._stretch_schedule(kwargs["lr_scheduler"], state.max_steps)

@@ -12,7 +12,6 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
-from loscar._attach.data_loader_splitting import DataLoaderSplitter
 from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
 from loscar._join import join
 from loscar._shared_paths import on_first_rank, separate_lightning_checkpoints
@@ -39,8 +38,6 @@ class LoscarCallback(Callback):
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
             LOSCAR_JOIN.
-        split_data: Whether the server divides the training samples among the workers. All workers must have the same
-            dataset.
         **options: Further keyword arguments for `loscar.join`. A `state_dict` applies only to the first `fit`, and only
             if that does not resume from a checkpoint.
 
@@ -48,8 +45,7 @@ class LoscarCallback(Callback):
         session: The session of the latest `fit`, or None before the first.
 
     Raises:
-        ConfigError: From `fit`, if several processes use a strategy other than DDP, or if `split_data` finds no
-            shuffled loader.
+        ConfigError: From `fit`, if several processes use a strategy other than DDP.
         LoscarError: From `fit`, for the same reasons as in `loscar.join` and `Session.step`.
 
     Example:
@@ -70,13 +66,11 @@ class LoscarCallback(Callback):
         True
     """
 
-    def __init__(self, servers: str | None, *, split_data: bool = False, **options: Any) -> None:
+    def __init__(self, servers: str | None, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self._options = options
-        self._splitter = DataLoaderSplitter(lambda: self.session, assume_training=True) if split_data else None
-        self._patches = ExitStack()
         self._gate: LoopGate | None = None
         self._optimizer_steps = 0
         self._global_model_scope = ExitStack()  # Open while the module holds the global model.
@@ -87,17 +81,11 @@ class LoscarCallback(Callback):
         """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
         return 0.0 if self.session is None else self.session.progress
 
-    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        if self._splitter is not None and stage == TrainerFn.FITTING:
-            self._patches.enter_context(self._splitter.patch_data_loaders())
-
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.world_size > 1 and not isinstance(trainer.strategy, DDPStrategy):
             raise ConfigError(
                 f"a trainer of several processes needs DDP to join, not {type(trainer.strategy).__name__}"
             )
-        if self._splitter is not None:
-            self._splitter.require_shuffled_loader()
         state = self._own_state(trainer, separate_lightning_checkpoints(trainer, self._options.get("name")))
         self._initial_state = None
         owners = (pl_module, getattr(trainer, "datamodule", None))
@@ -106,9 +94,7 @@ class LoscarCallback(Callback):
         metadata |= self._options.get("metadata") or {}
         self.session = join(self._servers, pl_module, state_dict=state, **{**self._options, "metadata": metadata})
         self._optimizer_steps = trainer.global_step
-        self._gate = start_gate_if_splitting(self.session, trainer.optimizers[0], split_data=self._splitter is not None)
-        if self._gate is not None:
-            self._patches.callback(self._gate.close)
+        self._gate = start_gate_if_splitting(self.session, trainer.optimizers[0])
         trainer.should_stop = trainer.should_stop or self.session.finished
 
     def _own_state(self, trainer: Trainer, own_dirs: Mapping[Path, Path]) -> Mapping[str, Any] | None:
@@ -165,13 +151,13 @@ class LoscarCallback(Callback):
         self._is_validating = False
         if self._gate is not None:
             self._gate.close(exception)
-        self._patches.close()
         self._global_model_scope.__exit__(type(exception), exception, exception.__traceback__)
         if self.session is not None:
             self.session.__exit__(type(exception), exception, exception.__traceback__)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        self._patches.close()
+        if self._gate is not None:
+            self._gate.close()
         if self.session is not None:
             self.session.close()
 
