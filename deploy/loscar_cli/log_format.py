@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import shutil
 import sys
 import threading
 from datetime import datetime, timezone
@@ -34,8 +35,11 @@ class TextFormatter(logging.Formatter):
         super().__init__("%(asctime)s %(message)s", "%H:%M:%S")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        line = super().formatMessage(record)
-        return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in line)
+        return _escape(super().formatMessage(record))
+
+
+def _escape(line: str) -> str:
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in line)
 
 
 class JsonFormatter(logging.Formatter):
@@ -67,9 +71,9 @@ _json_formatter: JsonFormatter | None = None
 _report_errors_as_json = False
 
 
-def default_format() -> str:
-    """Return the log format named by `LOSCAR_LOG_FORMAT`, or "auto" if the variable is not set."""
-    return os.environ.get(FORMAT_ENV_VAR) or "auto"
+def default_format(*, runs_command: bool = False) -> str:
+    """Return the log format named by `LOSCAR_LOG_FORMAT`, else "text" beside a training command, else "auto"."""
+    return os.environ.get(FORMAT_ENV_VAR) or ("text" if runs_command else "auto")
 
 
 def configure(level: str, style: str) -> None:
@@ -109,6 +113,17 @@ def set_context(**context: str) -> None:
 def stdout_goes_to_log_collector() -> bool:
     """Return whether logs are JSON and standard output is not a terminal, so that plain text must not be printed."""
     return _json_formatter is not None and not sys.stdout.isatty()
+
+
+def announce(*lines: str) -> None:
+    """Print lines for the user between the output of a training command, or log them if the format is JSON."""
+    for line in lines:
+        if _json_formatter is not None:
+            log.info("%s", line)
+        elif log.isEnabledFor(logging.INFO):
+            # The command's progress bar may occupy the terminal's line. It is drawn again at its next update.
+            prefix = f"\r{' ' * (shutil.get_terminal_size().columns - 1)}\r" if sys.stderr.isatty() else ""
+            print(f"{prefix}{_escape(line)}", file=sys.stderr, flush=True)
 
 
 def report_error(error: LoscarError) -> None:

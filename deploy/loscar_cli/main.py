@@ -67,7 +67,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         with exit_on_interrupt():
             args = build_parser(argv[0] if argv else "").parse_args(argv)
-        log_format.configure(args.log_level, getattr(args, "log_format", "text") or log_format.default_format())
+        default_format = log_format.default_format(runs_command=bool(getattr(args, "command", None)))
+        log_format.configure(args.log_level, getattr(args, "log_format", "text") or default_format)
         if argv and argv[0] in UNIX_COMMANDS:
             require_unix(f"`loscar {argv[0]}`")
         if args.exit_with_parent:

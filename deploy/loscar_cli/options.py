@@ -44,6 +44,7 @@ class DefaultOptionValue(str):
 
 DEFAULT_LINK = "rtt=100ms,rate=20mbit"
 DEFAULT_EVAL_EVERY = 5
+MAX_LOCAL_WORKERS = 64
 _MAX_DURATION_S = 1e9
 _MAX_INT = (1 << 63) - 1
 
@@ -310,10 +311,14 @@ def add_server_security(parser: ArgumentParser) -> None:
     group.add_argument("--tls-cert", metavar="FILE", type=Path, help="server certificate; enables TLS")
     group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
     group.add_argument("--insecure", action="store_true", help="accept remote clients without TLS or a token")
-    text = "addresses to put in join URLs (default: this machine's outbound address)"
-    group.add_argument("--advertise", metavar="HOST[:PORT][,…]", help=text)
+    add_advertise_option(group)
     text = "directory for the self-signed certificate (default: --checkpoint-dir, else ~/.local/state/loscar/PORT)"
     group.add_argument("--credentials-dir", metavar="DIR", type=Path, help=text)
+
+
+def add_advertise_option(group: Group) -> None:
+    text = "addresses to put in join URLs (default: this machine's outbound address)"
+    group.add_argument("--advertise", metavar="HOST[:PORT][,…]", help=text)
 
 
 def add_server_address(parser: ArgumentParser) -> None:
@@ -326,6 +331,22 @@ def add_training_command(parser: ArgumentParser) -> None:
     """Declare `-- COMMAND`. `CommandParser` stores all words after `--` in `command`, without interpreting them."""
     text = "training command; the model that its PyTorch optimizer trains joins the run"
     parser.add_argument("command", nargs="*", default=[], metavar="-- COMMAND", help=text)
+
+
+def check_training_command(command: Sequence[str]) -> None:
+    """Raise ConfigError if the words after `--` name no program."""
+    if not command or not command[0].strip():
+        raise ConfigError("the command after `--` is empty" if command else "a training command is missing").with_hint(
+            "name a program, as in `-- python train.py`, and check that the shell variables in the command are set"
+        )
+
+
+def add_workers_option(parser: ArgumentParser) -> None:
+    parser.add_argument("--workers", metavar="N", help="start COMMAND this many times (default: once for each GPU)")
+
+
+def read_workers(args: Namespace) -> int | None:
+    return None if args.workers is None else parse_int("--workers", args.workers, 1, MAX_LOCAL_WORKERS)
 
 
 def add_json_option(parser: ArgumentParser, text: str = "print the result as JSON") -> None:

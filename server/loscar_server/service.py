@@ -108,6 +108,7 @@ class ParameterService:
         self._downloads = ModelDownloads(machine, self.admission, on_effect, allocate_copy)
         self._stop_replicated = asyncio.Event()
         self._last_status_call_s = -math.inf
+        self._finished_s = -math.inf
 
     @property
     def phase(self) -> ServerPhase:
@@ -244,6 +245,7 @@ class ParameterService:
                 self.first_round = self.first_round or position.round
                 self._adapt_message_sizes()
             case fx.RunFinished():
+                self._finished_s = self.clock()
                 self.finished.set()
                 self._stop_replicated.set()
             case fx.SteppedDown(detail):
@@ -322,9 +324,9 @@ class ParameterService:
             await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
 
     async def wait_for_status_clients(self) -> None:
-        """If a client is polling the status, wait one polling interval so that it sees the run's end."""
+        """If a client is polling the status, wait until it has had one polling interval to see the run's end."""
         if self.clock() < self._last_status_call_s + MAX_STATUS_POLL_INTERVAL_S:
-            await asyncio.sleep(MAX_STATUS_POLL_INTERVAL_S)
+            await asyncio.sleep(max(0.0, self._finished_s + MAX_STATUS_POLL_INTERVAL_S - self.clock()))
 
     # --- other calls ----------------------------------------------------------------------------------------
 

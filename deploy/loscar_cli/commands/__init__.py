@@ -30,6 +30,12 @@ class Command(NamedTuple):
 
 COMMAND_GROUPS = {
     "training": {
+        "launch": Command(
+            "start training on this machine, and print the command for the others",
+            main_options=("--nat", "--advertise", "--workers", "--no-split-work", "--run-name", "--report-to"),
+            examples=("loscar launch -- python train.py --epochs 3",),
+            arguments="[OPTIONS] -- COMMAND",
+        ),
         "server": Command(
             "start the parameter server and print a join URL",
             main_options=(
@@ -160,7 +166,7 @@ COMMAND_GROUPS = {
 LAB_COMMANDS = frozenset({"simulate", "plan", "compare", "report", "link", "loadtest", "evaluate"})
 """The commands whose modules are in `loscar_lab.commands`."""
 
-UNIX_COMMANDS = frozenset({"server", "run", "loadtest", "link"})
+UNIX_COMMANDS = frozenset({"launch", "server", "run", "loadtest", "link"})
 """The commands that do not run on native Windows."""
 
 

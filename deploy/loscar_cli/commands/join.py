@@ -7,20 +7,26 @@ import sys
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from loscar._runner.config import WorkerOptions
+from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar_cli import log_format, options
 from loscar_cli.commands import download_task_data, silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream
 from loscar_core.errors import ConfigError
+from loscar_core.options import DEFAULT_SERVER
 
 log = logging.getLogger("loscar")
+
+SESSION_OPTIONS = ("slot", "local_steps", "sync_interval", "overlap_steps", "metadata")
+NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
+"""Worker options that also apply to a command, as arguments of `loscar.join` and of `NetworkOptions`."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     options.add_server_address(parser)
     options.add_training_command(parser)
+    options.add_workers_option(parser)
     options.add_dataclass_options(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size", "server"))
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
     text = "terminate COMMAND when the run finishes; for loops that never end by themselves"
@@ -35,16 +41,11 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     options.reject_empty("JOIN_URL", args.server)
-    if args.command and not args.command[0].strip():
-        raise ConfigError("the command after `--` is empty").with_hint(
-            "name a program, as in `-- python train.py`, and check that the shell variables in the command are set"
-        )
     if args.command:
-        from loscar_cli.launch.script import run_command
-
-        return run_command(args)
-    if args.exit_on_finish:
-        raise ConfigError("--exit-on-finish applies only to a command, not to a task")
+        return _run_command(args)
+    for name in ("exit_on_finish", "workers"):
+        if getattr(args, name):
+            raise ConfigError(f"{options.to_flag(name)} applies only to a command, not to a task")
     if args.task is None:
         raise ConfigError("a worker needs a command or --task").with_hint(
             "add `-- python train.py` to run your training script, or `--task digits` to train the demo"
@@ -97,3 +98,51 @@ def run(args: Namespace) -> int:
             endpoint.registry.register(metrics)
             log.info("metrics at http://%s/metrics", endpoint.address)
         return run_worker(worker, metrics, on_join)
+
+
+def _run_command(args: Namespace) -> int:
+    """Wait for the server, run the user's training command as its worker, and return the command's exit code."""
+    options.check_training_command(args.command)
+    task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
+    given = options.explicit_options(WorkerOptions, args).keys() | task_only
+    if unsupported := given - {*SESSION_OPTIONS, *NETWORK_OPTIONS, "server", "name", "save_model"}:
+        raise ConfigError(f"{options.to_flag(min(unsupported))} applies only to a task, not to a command")
+    with exit_on_interrupt():
+        require_torch()
+        silence_grpc_log()
+        from loscar_cli.launch.run_monitor import monitor_run
+        from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
+        from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_servers
+        from loscar_proto.system import event_loops
+
+    join = options.read_dataclass_options(WorkerOptions, args, *SESSION_OPTIONS)
+    join |= {
+        "metadata": parse_metadata(join["metadata"]),
+        "run_name": options.reject_empty("--run-name", args.run_name),
+    }
+    network = options.read_dataclass_options(WorkerOptions, args, *NETWORK_OPTIONS)
+    network |= {"tls_ca": None if args.tls_ca is None else str(args.tls_ca), "insecure": args.insecure}
+    security = options.read_client_security(args)
+    servers = args.server or find_default_server() or DEFAULT_SERVER
+    if servers.startswith("@"):  # The script may change its directory.
+        servers = f"@{Path(servers[1:]).absolute()}"
+    script = ScriptOptions(
+        command=args.command,
+        name=options.reject_empty("--name", args.name),
+        num_workers=options.read_workers(args) or (None if args.slot is None else 1),
+        model_path=args.save_model,
+        log_dir=LAUNCH_DIR,
+        log_level=args.log_level,
+        environment={"LOSCAR_JOIN": servers, "LOSCAR_TOKEN": options.read_token(args) or ""},
+        join=join,
+        network=network,
+        exit_on_finish=args.exit_on_finish,
+    )
+    workers = ScriptWorkers(script)
+    first_shard = parse_servers(args.server)[0]
+
+    async def train() -> int:
+        async with monitor_run(first_shard, security, network["connect_timeout_s"]) as monitor:
+            return await workers.train(monitor)
+
+    return event_loops.run(train())

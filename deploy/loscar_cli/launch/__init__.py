@@ -1,1 +1,1 @@
-"""Starts the processes of `loscar run`."""
+"""Starts and supervises processes, for `loscar launch`, `loscar join -- COMMAND` and `loscar run`."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from loscar._runner.config import WorkerOptions
-from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_cli.launch.processes import ChildProcess, ChildProcesses, child_error
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
 from loscar_cli.options import to_settings
@@ -31,7 +31,6 @@ from loscar_core.errors import (
     LoscarError,
     ResourceError,
     WorkerFailedError,
-    all_errors,
 )
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.missing_final_updates import describe_missing_final_update
@@ -250,7 +249,7 @@ class LocalRun:
         self.shutdown.raise_if_forced()
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(server.process.wait(), EXIT_TIMEOUT_S)
-        raise _child_error(f"the server did not start: {server.last_error()}", server.process.returncode)
+        raise server.to_error("the server did not start")
 
     async def _start_links(self, address: str) -> list[str]:
         """Start the link emulator if the plan has links, and return the address that each worker connects to."""
@@ -340,7 +339,7 @@ class LocalRun:
             self._reported_exits.add(child.name)
             if not started:
                 # The server would wait forever for this worker to join.
-                raise _child_error(_describe_exit(child), child.process.returncode)
+                raise child_error(_describe_exit(child), child.process.returncode)
             if child.process.returncode:
                 self._progress.print(_describe_exit(child))
         evaluator = self._evaluator
@@ -350,7 +349,7 @@ class LocalRun:
         if len(exited) == len(self._workers):
             exit_codes = {child.process.returncode for child in exited}
             # If all workers failed with the same exit code, this command returns that code too.
-            raise _child_error(
+            raise child_error(
                 f"no worker is left: {_describe_exit(exited[-1])}", exit_codes.pop() if len(exit_codes) == 1 else None
             )
 
@@ -387,13 +386,6 @@ def _describe_exit(child: ChildProcess) -> str:
     status = child.process.returncode or 0
     outcome = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
     return f"{child.name} {outcome}: {child.last_error()}"
-
-
-def _child_error(text: str, status: int | None) -> LoscarError:
-    """Return an error whose exit code is the failed child's `status`, or WorkerFailedError if there is none."""
-    # Subclasses share their base class's code. The reversed order lets the base class win.
-    error_types = {cls.exit_code: cls for cls in reversed(all_errors()) if cls.exit_code != LoscarError.exit_code}
-    return error_types.get(status or 0, WorkerFailedError)(text)
 
 
 def execute_run(plan: LocalRunConfig) -> dict[str, Any]:

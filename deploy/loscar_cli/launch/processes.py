@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ import tomli_w
 
 from loscar_cli.log_format import FORMAT_ENV_VAR
 from loscar_core.backports import tomllib
+from loscar_core.errors import LoscarError, WorkerFailedError, all_errors
 from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.log_rotation import rotate_if_large
 from loscar_proto.system.processes import terminate_self
@@ -30,20 +32,39 @@ TERMINATE_TIMEOUT_S = 10.0
 
 @dataclass
 class ChildProcess:
-    """One child process and its log file."""
+    """One child process and its log file, in which its output begins at the byte `log_start`."""
 
     name: str
     process: asyncio.subprocess.Process
     log: Path
+    log_start: int
 
     def last_error(self) -> str:
         """Return the last error message in the child's log, or the log's last line if it has no error message."""
-        with contextlib.suppress(OSError):
-            lines = [line for line in self.log.read_text(errors="replace").splitlines() if line.strip()]
-            errors = [line for line in lines if line.startswith("loscar: ")]
-            if errors or lines:
-                return (errors or lines)[-1].removeprefix("loscar: ")
-        return "its log is empty"
+        return self._read_error()[0]
+
+    def to_error(self, context: str) -> LoscarError:
+        """Return the error with which the child has exited, with its hint, and with `context` before its message."""
+        message, hint = self._read_error()
+        error = child_error(f"{context}: {message}", self.process.returncode)
+        return error.with_hint(hint or f"see {self.log}")
+
+    def _read_error(self) -> tuple[str, str]:
+        lines = []
+        with contextlib.suppress(OSError), self.log.open("rb") as file:
+            file.seek(self.log_start if self.log_start <= self.log.stat().st_size else 0)
+            lines = [line for line in file.read().decode(errors="replace").splitlines() if line.strip()]
+        for line, following in reversed(list(pairwise([*lines, ""]))):
+            if line.startswith("loscar: "):
+                return line.removeprefix("loscar: "), following.strip() if following.startswith("  ") else ""
+        return lines[-1] if lines else "its log is empty", ""
+
+
+def child_error(text: str, status: int | None) -> LoscarError:
+    """Return an error whose exit code is the failed child's `status`, or WorkerFailedError if there is none."""
+    # Subclasses share their base class's code. The reversed order lets the base class win.
+    error_types = {cls.exit_code: cls for cls in reversed(all_errors()) if cls.exit_code != LoscarError.exit_code}
+    return error_types.get(status or 0, WorkerFailedError)(text)
 
 
 class ChildProcesses:
@@ -70,6 +91,7 @@ class ChildProcesses:
         environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
         environment[FORMAT_ENV_VAR] = "text"  # `last_error` parses the text format.
         with log.open("ab") as file:
+            log_start = file.tell()
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", *program.split(), "--exit-with-parent", "--config", str(config)),
                 stdin=asyncio.subprocess.PIPE,
@@ -78,7 +100,7 @@ class ChildProcesses:
                 start_new_session=True,
                 env=environment,
             )
-        child = ChildProcess(log.stem, process, log)
+        child = ChildProcess(log.stem, process, log, log_start)
         self.all.append(child)
         return child
 

@@ -1,104 +1,208 @@
-"""Runs the user's training command as a worker."""
+"""Runs the user's training command as the workers of this machine, for `loscar launch` and `loscar join`.
+
+The command's processes find their settings in an environment variable, and join at their first optimizer step. This
+module must not import PyTorch, which would delay the command and take memory from it.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import os
+import signal
+import socket
+import subprocess
 import tempfile
-from argparse import Namespace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
-from loscar._runner.config import WorkerOptions, parse_metadata
-from loscar_cli import options
-from loscar_cli.extras import require_torch
+from loscar._attach import startup
+from loscar._attach.script_report import ATTACH_ENV_VAR, PARENT_LOCK_FILE, FinalModelRecord, no_optimizer_step_error
+from loscar_cli.launch.gpus import plan_worker_environments
+from loscar_cli.launch.run_monitor import RunMonitor
+from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
+from loscar_cli.launch.script_result import log_final_model, resolve_model_path
+from loscar_cli.log_format import announce
 from loscar_core.errors import ConfigError
-from loscar_core.options import DEFAULT_SERVER
+from loscar_core.server.status import RunStatus
+from loscar_proto.system.claims import try_claim
+from loscar_proto.system.files import lock_exclusively
+from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
+from loscar_proto.system.signals import ShutdownSignalHandler
 
 log = logging.getLogger("loscar")
 
-COMMAND_OPTIONS = ("server", "name", "slot", "local_steps", "sync_interval", "overlap_steps", "metadata")
-NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
-"""Worker options that also apply to `loscar join -- COMMAND`, as arguments of `join` and of `NetworkOptions`."""
+POLL_INTERVAL_S = 0.05
 
 
-def run_command(args: Namespace) -> int:
-    """Run the user's training command, set up to join the run at its first optimizer step. Return its exit code.
+@dataclass(frozen=True, kw_only=True)
+class ScriptOptions:
+    """How this machine runs a training command.
+
+    Attributes:
+        name: Name of the first worker, or None for the host's name. Further workers get a numbered name.
+        num_workers: Number of times that the command is started, or None for once per GPU.
+        model_path: File for the final model, or None for a new file in the working directory.
+        log_dir: Directory for the output of all workers but the first, which has the terminal.
+        environment: Additional environment variables. LOSCAR_JOIN must be among them.
+        join: Keyword arguments of `loscar.join`.
+        network: Keyword arguments of `NetworkOptions`.
+    """
+
+    command: Sequence[str]
+    name: str | None
+    num_workers: int | None
+    model_path: Path | None
+    log_dir: Path
+    log_level: str
+    environment: Mapping[str, str]
+    join: Mapping[str, Any] = field(default_factory=dict)
+    network: Mapping[str, Any] = field(default_factory=dict)
+    exit_on_finish: bool = False
+
+
+@dataclass
+class _Worker:
+    """One start of the command. `log_file` is None if its output goes to the terminal."""
+
+    name: str
+    process: subprocess.Popen[bytes]
+    report_dir: Path
+    log_file: Path | None
+
+    @property
+    def joined_marker(self) -> Path:
+        return self.report_dir / "joined"
+
+    def read_exit_status(self) -> int:
+        status = self.process.returncode
+        if status in (0, 1) and self.joined_marker.exists():
+            # If a LoscarError ended the script, the file contains the error's exit code.
+            status = int(self.joined_marker.read_text(encoding="utf-8") or status)
+        return to_exit_status(status)
+
+
+class ScriptWorkers:
+    """The workers that run a command on this machine.
+
+    Attributes:
+        names: The workers' names, once `train` has started them.
+        stop_signal: The first signal that asked the workers to stop, or None.
 
     Raises:
-        ConfigError: If an option does not apply to commands, the command cannot be started, or it exits successfully
-            without having joined.
+        ConfigError: If the model file cannot be written, or the number of workers does not suit the GPUs.
     """
-    require_torch()
-    from loscar._attach import startup
-    from loscar._attach.attach import no_optimizer_step_error
-    from loscar._attach.script_process import ATTACH_ENV_VAR
-    from loscar._attach.script_report import FinalModelRecord
-    from loscar_cli.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
-    from loscar_cli.script_result import log_final_model, resolve_model_path
-    from loscar_proto.rpc.address import find_default_server
-    from loscar_proto.system.claims import try_claim
-    from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
-    from loscar_proto.system.signals import ShutdownSignalHandler
 
-    task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
-    if unsupported := (options.explicit_options(WorkerOptions, args).keys() | task_only) - {
-        *COMMAND_OPTIONS,
-        *NETWORK_OPTIONS,
-        "save_model",
-    }:
-        raise ConfigError(f"{options.to_flag(min(unsupported))} applies only to a task, not to a command")
-    join_options: dict[str, Any] = options.read_dataclass_options(WorkerOptions, args, *COMMAND_OPTIONS)
-    servers = join_options.pop("servers")
-    join_options["metadata"] = parse_metadata(join_options["metadata"])
-    join_options["run_name"] = options.reject_empty("--run-name", args.run_name)
-    network = options.read_dataclass_options(WorkerOptions, args, *NETWORK_OPTIONS)
-    network |= {"tls_ca": None if args.tls_ca is None else str(args.tls_ca), "insecure": args.insecure}
-    if not try_claim(Path.cwd(), repr(args.command)):
-        log.info(
-            "another worker runs this command in the same directory. The checkpoints of Transformers and Lightning are "
-            "kept apart; if the script saves other files, give each worker its own path for them"
+    def __init__(self, options: ScriptOptions) -> None:
+        self.names: list[str] = []
+        self.stop_signal: signal.Signals | None = None
+        self._options = options
+        self._model_path = resolve_model_path(options.model_path)
+        self._environments = plan_worker_environments(options.command, options.num_workers)
+        self._workers: list[_Worker] = []
+
+    async def train(self, monitor: RunMonitor) -> int:
+        """Run the workers until they exit, summarize the run if it has finished, and return the exit status.
+
+        Raises:
+            ConfigError: If the command cannot be started, or exits successfully without having joined.
+            ResourceError: If the final model could not be saved.
+        """
+        if not try_claim(Path.cwd(), repr(self._options.command)) or len(self._environments) > 1:
+            log.info(
+                "several workers run this command in the same directory. The checkpoints of Transformers and "
+                "Lightning are kept apart; if the script saves other files, give each worker its own path for them"
+            )
+        self.names = list(islice(self._iter_free_names(monitor.status), len(self._environments)))
+        with ExitStack() as stack:
+            stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
+            for name, environment in zip(self.names, self._environments, strict=True):
+                self._workers.append(self._start(name, environment, monitor.status, stack))
+            first = self._workers[0]
+            lacks_hook = stack.enter_context(warn_about_missing_hook(first.process.pid, first.joined_marker.exists))
+            status = await self._wait()
+            if status == 0 and not first.joined_marker.exists():
+                if lacks_hook.is_set():
+                    raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
+                raise no_optimizer_step_error()
+            record = FinalModelRecord.read(first.report_dir)
+        await monitor.summarize()
+        log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
+        return status
+
+    def _iter_free_names(self, status: RunStatus) -> Iterator[str]:
+        base = self._options.name or socket.gethostname().partition(".")[0]
+        taken = {member.name for member in status.members}
+        for number in count(1):
+            name = base if number == 1 else f"{base}-{number}"
+            # The status does not list the workers that another command on this machine is still starting.
+            if self._options.name or (
+                name not in taken and try_claim(Path(tempfile.gettempdir()), status.run_id + name)
+            ):
+                yield name
+
+    def _start(self, name: str, variables: Mapping[str, str], status: RunStatus, stack: ExitStack) -> _Worker:
+        options = self._options
+        report_dir = Path(
+            stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True))
         )
-    with tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True) as temp_dir:
-        joined_marker = Path(temp_dir) / "joined"
-        attach_config = {
-            "options": join_options,
-            "network": network,
-            "exit_on_finish": args.exit_on_finish,
-            "joined": str(joined_marker),
-            "final_model": {"path": resolve_model_path(args.save_model), "directory": str(Path.cwd())},
-            "log_level": args.log_level,
-            "startup": startup_settings(),
+        with suppress(OSError):  # The worker leaves the run when this process dies and so releases the lock.
+            lock_exclusively(stack.enter_context((report_dir / PARENT_LOCK_FILE).open("wb")).fileno())
+        is_first = not self._workers
+        # Workers that train at their own pace must read different batches, so only a split run is seeded.
+        seed = int(status.config["seed"]) % 2**32 if status.config["split_work"] else None
+        settings = {
+            "exit_on_finish": options.exit_on_finish,
+            "options": {**options.join, "name": name},
+            "network": options.network,
+            "joined": str(report_dir / "joined"),
+            "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if is_first else None,
+            "log_level": options.log_level,
+            "startup": {**startup_settings(), "seed": seed},
         }
-        python_path = [*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]
         environment = {
+            **({} if seed is None else {"PYTHONHASHSEED": str(seed)}),  # The order of a set may order a vocabulary.
             **os.environ,
-            ATTACH_ENV_VAR: json.dumps(attach_config),
-            "PYTHONPATH": os.pathsep.join(python_path),
-        }
-        environment |= {
+            **options.environment,
+            **variables,
+            ATTACH_ENV_VAR: json.dumps(settings),
+            "PYTHONPATH": os.pathsep.join([*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
             "GRPC_ENABLE_FORK_SUPPORT": "0",
-            "LOSCAR_JOIN": servers or find_default_server() or DEFAULT_SERVER,
         }
-        if (token := options.read_token(args)) is not None:
-            environment["LOSCAR_TOKEN"] = token
+        log_file = output = None
+        if not is_first:
+            options.log_dir.mkdir(parents=True, exist_ok=True)
+            log_file = options.log_dir / f"worker-{len(self._workers) + 1}.log"
+            output = stack.enter_context(log_file.open("ab"))
+            announce(f"The output of worker {name} goes to {log_file}.")
         try:
-            process = start_command(args.command, environment)
+            process = start_command(options.command, environment, output)
         except OSError as error:
-            raise ConfigError(f"{args.command[0]}: {error.strerror}") from None
+            raise ConfigError(f"{options.command[0]}: {error.strerror}") from None
+        stack.callback(process.terminate)  # This does nothing once the process has exited.
+        return _Worker(name, process, report_dir, log_file)
 
-        with (
-            ShutdownSignalHandler(lambda number, _: forward_signal(process, number)),
-            warn_about_missing_hook(process.pid, joined_marker.exists) as lacks_hook,
-        ):
-            status = process.wait()
-        if status == 0 and not joined_marker.exists():
-            if lacks_hook.is_set():
-                raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
-            raise no_optimizer_step_error()
-        if status in (0, 1) and joined_marker.exists():
-            # If a LoscarError ended the script, the file contains the error's exit code.
-            status = int(joined_marker.read_text(encoding="utf-8") or status)
-        log_final_model(FinalModelRecord.read(joined_marker.parent), succeeded=status == 0)
-    return to_exit_status(status)
+    def stop(self, number: signal.Signals) -> None:
+        """Pass on a signal that asks the workers to leave the run."""
+        self.stop_signal = self.stop_signal or number
+        for worker in self._workers:
+            forward_signal(worker.process, number)
+
+    async def _wait(self) -> int:
+        """Wait for all workers, and return the exit status of the first that failed, or 0."""
+        running = list(self._workers)
+        first_failure = 0
+        while running:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for worker in [worker for worker in running if worker.process.poll() is not None]:
+                running.remove(worker)
+                status = worker.read_exit_status()
+                first_failure = first_failure or status
+                if status and worker.log_file is not None and self.stop_signal is None:
+                    log.error("worker %s failed with exit code %d; see %s", worker.name, status, worker.log_file)
+        return first_failure

@@ -7,30 +7,69 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import IO
+
+INTERRUPT_GRACE_S = 3.0
+ORPHAN_EXIT_TIMEOUT_S = 10.0
 
 WINDOWS_CONTROL_C_EXIT = 0xC000013A
 """The exit code of a Windows process that Ctrl+C or Ctrl+Break has ended."""
 
 
-def start_command(command: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    """Start the program that a shell would find for a command line. Raises `OSError` if that fails."""
+def start_command(
+    command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None = None
+) -> subprocess.Popen[bytes]:
+    """Start the program that a shell would find for a command line. Raises `OSError` if that fails.
+
+    With `output`, the program writes to that file instead of the terminal, and has no input.
+    """
     program, *arguments = command
     if sys.platform == "win32":
         # Windows searches the directory of this process's executable before PATH. In a virtual environment, `python`
         # would therefore be the base interpreter, which has none of the environment's packages.
         program = shutil.which(program) or program
-    return subprocess.Popen([program, *arguments], env=environment)
+    stdin = None if output is None else subprocess.DEVNULL
+    return subprocess.Popen([program, *arguments], env=environment, stdin=stdin, stdout=output, stderr=output)
 
 
 def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals) -> None:
     """Send a signal that this process has received to its child, unless the terminal has already done so."""
     # On Windows, all signals come from the console, which sends them to each of its processes.
-    if sys.platform != "win32" and number != signal.SIGINT:
+    if sys.platform == "win32":
+        return
+    if number != signal.SIGINT:
         process.send_signal(number)
+    elif not _is_in_foreground():
+        # The sender may have signaled the whole process group, and a second SIGINT would cut the child's exit short.
+        timer = threading.Timer(INTERRUPT_GRACE_S, process.send_signal, [number])
+        timer.daemon = True
+        timer.start()
+
+
+def _is_in_foreground() -> bool:
+    """Return whether this process receives the signals of its terminal's keys."""
+    with suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
+        return sys.platform == "win32" or os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False
+
+
+def terminate_when_unlocked(path: Path) -> None:
+    """Terminate this process as soon as no other holds a lock on `path`. Does nothing on Windows or without locks."""
+    if sys.platform == "win32":
+        return
+    import fcntl
+
+    def wait() -> None:
+        with suppress(OSError), path.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
+            terminate_self(ORPHAN_EXIT_TIMEOUT_S)
+
+    threading.Thread(target=wait, name="loscar-parent", daemon=True).start()
 
 
 def to_exit_status(returncode: int) -> int:

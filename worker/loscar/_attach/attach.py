@@ -32,6 +32,7 @@ from loscar._attach.model_discovery import (
     trainable_parameters,
 )
 from loscar._attach.schedule_check import ScheduleCutOffCheck
+from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.trainer_loops import is_tuning, separate_trainer_checkpoints
 from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
@@ -40,19 +41,12 @@ from loscar._torch.optimizer_hooks import pre_step_hook
 from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
-from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")
 
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 """Optimizers whose models have joined from this process. Optimizers that joined together map to the same object."""
-
-
-def no_optimizer_step_error() -> LoscarError:
-    """Return the error for a block or process that ended without any PyTorch optimizer step."""
-    return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
-        "keras and fastai have optimizers of their own: join in a callback (docs/guides/libraries.md)"
-    )
 
 
 class RunFinishedExit(SystemExit):

@@ -12,19 +12,19 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
+from loscar._attach.script_report import ATTACH_ENV_VAR, PARENT_LOCK_FILE
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import LoscarError, SessionFailedError
+from loscar_proto.system.processes import terminate_when_unlocked
 
 log = logging.getLogger("loscar.worker")
-
-ATTACH_ENV_VAR = "LOSCAR_ATTACH"
-"""The environment variable that passes the arguments of `AttachContext` and the log level to the command, as JSON."""
 
 
 def attach_process() -> Callable[[], None]:
@@ -43,7 +43,7 @@ def attach_process() -> Callable[[], None]:
     logging.getLogger("loscar").propagate = False  # Otherwise a script that configures logging shows lines twice.
     logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
     joined_marker = Path(settings.pop("joined"))
-    on_join = partial(_keep_final_model, joined_marker.parent, **settings.pop("final_model"))
+    on_join = partial(_on_join, joined_marker.parent, settings.pop("final_model"))
     settings["options"]["network"] = NetworkOptions(**settings.pop("network"))
     attached = AttachContext(None, joined_marker=joined_marker, on_join=on_join, **settings)
     attached.__enter__()
@@ -86,12 +86,16 @@ def attach_process() -> Callable[[], None]:
     return leave
 
 
-def _keep_final_model(report_dir: Path, session: Session, *, path: str | None, directory: str) -> None:
-    """Save the final model when it arrives, before a crash can lose it."""
+def _on_join(report_dir: Path, model_file: dict[str, Any] | None, session: Session) -> None:
+    # An orphaned script would train on beside the one that the user starts next.
+    terminate_when_unlocked(report_dir / PARENT_LOCK_FILE)
     servers = session.internals.servers
-    if servers is not None:  # Of several ranks, only the first has the global model.
-        writer = FinalModelWriter(servers, Path(path) if path else None, Path(directory), report_dir)
-        session.internals.on_final_model = writer.write
+    if servers is not None and model_file is not None:  # Of several ranks, only the first has the global model.
+        # Save the final model when it arrives, before a crash can lose it.
+        path = model_file["path"] and Path(model_file["path"])
+        session.internals.on_final_model = FinalModelWriter(
+            servers, path, Path(model_file["directory"]), report_dir
+        ).write
 
 
 def _needs_traceback(error: LoscarError) -> bool:

@@ -1,4 +1,4 @@
-"""The file through which a process of `loscar join -- COMMAND` reports where the final model is. Needs no torch."""
+"""What `loscar launch` and `loscar join` exchange with the processes of a training command. Needs no PyTorch."""
 
 from __future__ import annotations
 
@@ -7,9 +7,23 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from loscar_core.errors import ConfigError, LoscarError
 from loscar_proto.system.atomic_files import write_json
 
+ATTACH_ENV_VAR = "LOSCAR_ATTACH"
+"""The environment variable that passes the arguments of `AttachContext` and the log level to the command, as JSON."""
+
+PARENT_LOCK_FILE = "parent.lock"
+"""A file that the process which has started the command keeps locked while it lives."""
+
 _FILE_NAME = "final-model.json"
+
+
+def no_optimizer_step_error() -> LoscarError:
+    """Return the error for a block or process that ended without any PyTorch optimizer step."""
+    return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
+        "keras and fastai have optimizers of their own: join in a callback (docs/guides/libraries.md)"
+    )
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import random
 import shlex
 import shutil
 import signal
@@ -23,9 +24,15 @@ from typing import Any, NoReturn
 
 
 class TorchImportHook:
-    """An import finder that delegates to the other finders, and calls `attach_process` after torch is imported."""
+    """An import finder that delegates to the other finders, and calls `attach_process` after torch is imported.
 
-    _leave_run: Callable[[], None] | None = None
+    With a `seed`, it also seeds the generators of NumPy and PyTorch as they are imported. A seed that the script sets
+    comes later and therefore takes precedence.
+    """
+
+    def __init__(self, seed: int | None) -> None:
+        self._seed = seed
+        self._leave_run: Callable[[], None] | None = None
 
     def on_sigterm(self, signum: int, _: object) -> None:
         if self._leave_run is not None:
@@ -36,7 +43,7 @@ class TorchImportHook:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != "torch":
+        if name not in ("torch", "numpy.random"):
             return None
         # This finder stays installed, because many libraries call find_spec("torch") without importing it.
         others = (finder for finder in sys.meta_path if finder is not self)
@@ -46,6 +53,10 @@ class TorchImportHook:
 
             def execute_and_attach(module: ModuleType) -> None:
                 execute(module)
+                if self._seed is not None:
+                    (module.manual_seed if name == "torch" else module.seed)(self._seed)
+                if name != "torch":
+                    return
                 try:
                     from loscar._attach.script_process import attach_process
                 except ModuleNotFoundError as error:
@@ -72,6 +83,15 @@ def _install_hint(settings: dict[str, Any]) -> str:
     return f"run: {python} -m ensurepip && {python} -m pip install {requirement}"
 
 
+def _read_seed() -> int | None:
+    """Return the seed that all machines share, or None in a pool's processes, whose random numbers must differ."""
+    arguments = " ".join(getattr(sys, "orig_argv", ()))
+    if "from multiprocessing." in arguments or "loky.backend" in arguments:
+        return None
+    seed: int | None = json.loads(os.environ["LOSCAR_ATTACH"])["startup"].get("seed")
+    return seed
+
+
 def _quote(word: str) -> str:
     """Quote a word for the user's shell. Windows' command prompt knows only double quotes."""
     if sys.platform == "win32":  # noqa: TID251 - This module cannot import LOSCAR.
@@ -89,7 +109,10 @@ if sys.version_info < (3, 12):
 # The environments of `loscar join` and of the script may each have a copy of this module. A process that has lost
 # the variable cannot join, and `loscar join` reports it because it has no hook.
 if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHook" for finder in sys.meta_path):
-    _hook = TorchImportHook()
+    _seed = _read_seed()
+    if _seed is not None:
+        random.seed(_seed)
+    _hook = TorchImportHook(_seed)
     sys.meta_path.insert(0, _hook)
     # Only the main thread may install a signal handler, and another thread may be the first to import torch.
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:

@@ -1,0 +1,234 @@
+"""`loscar launch`: starts or resumes a run, with its server and its first workers on this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import signal
+import socket
+import time
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from loscar._runner.config import WorkerOptions
+from loscar_cli import options
+from loscar_cli.commands import silence_grpc_log
+from loscar_cli.extras import require_torch
+from loscar_cli.launch.local_server import LocalServer
+from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun
+from loscar_cli.log_format import announce
+from loscar_cli.run_dir.writer import RunDirectory
+from loscar_core.errors import ConfigError, PortInUseError
+from loscar_core.options import DEFAULT_SERVER
+from loscar_core.protocol.config import RunConfig
+from loscar_core.server.config import ServerLimits
+from loscar_proto.rpc.address import LAUNCH_DIR, check_port_free, format_address, parse_address
+from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.join_url import JoinUrlIssuer
+from loscar_proto.system import event_loops
+from loscar_proto.system.signals import ShutdownSignalHandler
+from loscar_server.config import ServerOptions, StreamLimits
+
+if TYPE_CHECKING:
+    from loscar_cli.launch.run_monitor import RunMonitor
+    from loscar_cli.launch.script import ScriptWorkers
+
+DASHBOARD_PORT = 8080
+PORT_WAIT_S = 12.0
+"""After `launch` was killed, its server may hold the port for this long while it saves the run."""
+
+QUIET_STOP_S = 3.0
+POLL_INTERVAL_S = 0.1
+
+_OWN_OPTIONS = frozenset({"command", "name", "workers", "save_model", "output", "no_split_work", "config", "handler"})
+"""All other options are passed to the server."""
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    options.add_training_command(parser)
+    text = "let each machine train on its own data at its own pace, instead of splitting the script's batches"
+    parser.add_argument("--no-split-work", action="store_true", help=text)
+    options.add_workers_option(parser)
+    options.add_dataclass_options(parser, WorkerOptions, "name")
+    options.add_dataclass_options(parser, ServerLimits, "min_workers")
+    text = "start or resume this run (default: resume the last run if it is unfinished, else start the next)"
+    parser.add_argument("--run-name", metavar="NAME", help=text)
+    text = "directory for the runs and the join URL's key"
+    parser.add_argument("--output", metavar="DIR", type=Path, default=LAUNCH_DIR, help=text)
+    options.add_dataclass_options(parser, ServerOptions, "checkpoint_every", "keep_checkpoints")
+    options.add_tracker_options(parser)
+    network = parser.add_argument_group("network")
+    text = "address to listen on (default: all interfaces, on port 50051 if it is free)"
+    network.add_argument("--listen", metavar="HOST:PORT", help=text)
+    options.add_dataclass_options(network, ServerOptions, "nat")
+    options.add_advertise_option(network)
+    text = f"address of the dashboard (default: 127.0.0.1, on port {DASHBOARD_PORT} if it is free)"
+    network.add_argument("--dashboard", metavar="HOST:PORT", help=text)
+    options.add_dataclass_options(network, StreamLimits, "max_bandwidth")
+    options.add_run_config(parser, "shard", "split_work")
+    options.add_timeout_options(parser)
+    options.add_dataclass_options(parser.add_argument_group("limits"), ServerLimits, "divergence_factor")
+
+
+def run(args: Namespace) -> int:
+    options.check_training_command(args.command)
+    if args.no_split_work and args.steps is not None:
+        raise ConfigError("--steps cannot be combined with --no-split-work: use --max-steps")
+    if not args.no_split_work and args.max_steps is not None:
+        raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
+    require_torch()
+    silence_grpc_log()
+    history = RunHistory(args.output)
+    run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
+    invocation = Invocation.describe(args.command, run_options)
+    selected = history.select(invocation, args.run_name)
+    settings = _make_server_settings(args, selected.name, history)
+    history.record(selected.name, invocation)
+    try:
+        return event_loops.run(_launch(args, selected, settings))
+    finally:
+        run_dir = args.output / selected.name
+        if selected.is_new and not (_has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir)):
+            history.discard(selected.name)
+
+
+def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -> dict[str, Any]:
+    given = {
+        name: value
+        for name, value in vars(args).items()
+        if name not in _OWN_OPTIONS and value is not None and not isinstance(value, options.DefaultOptionValue)
+    }
+    host, port = parse_address(args.listen or "0.0.0.0:0", "--listen")
+    preferred_port = 0 if args.listen else parse_address(DEFAULT_SERVER, "server")[1]
+    history.port = port or history.port or _find_free_port(host, preferred_port)
+    if not port:
+        _wait_for_port(host, history.port)
+    dashboard_host, dashboard_port = parse_address(args.dashboard or "127.0.0.1:0", "--dashboard")
+    dashboard_port = dashboard_port or _find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
+    run_dir = args.output.absolute() / run_name
+    return {
+        "min_workers": 1,
+        **given,
+        "listen": format_address(host, history.port),
+        "dashboard": format_address(dashboard_host, dashboard_port),
+        "split_work": not args.no_split_work,
+        "run_name": run_name,
+        "credentials_dir": str(run_dir.parent),
+        "output": str(run_dir),
+        "checkpoint_dir": str(run_dir / "checkpoints"),
+        "resume": True,
+        "linger": "1000h",  # This process ends the server, once the scripts have saved their results.
+        "log_level": "debug" if args.log_level == "debug" else "info",
+    }
+
+
+def _find_free_port(host: str, preferred: int) -> int:
+    """Return `preferred` if it is free and not 0, and otherwise any free port."""
+    try:
+        check_port_free(host, preferred)
+    except PortInUseError:
+        preferred = 0
+    if preferred:
+        return preferred
+    with socket.create_server(("", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+def _wait_for_port(host: str, port: int) -> None:
+    """Wait for the port of the earlier runs. Another port would change the join URL."""
+    deadline_s = time.monotonic() + PORT_WAIT_S
+    while True:
+        try:
+            return check_port_free(host, port)
+        except PortInUseError as error:
+            if time.monotonic() > deadline_s:
+                hint = "stop the program that uses it, or choose another port with --listen, which changes the join URL"
+                raise error.with_hint(hint) from None
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _has_checkpoint(run_dir: Path) -> bool:
+    return any(run_dir.glob("checkpoints/state-*"))
+
+
+async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any]) -> int:
+    """Run the server and the workers, and return the exit status of the training command."""
+    run_dir = args.output / selected.name
+    server = LocalServer(settings, run_dir / "logs" / "server.log")
+    await server.start()
+    # These imports take about as long as the server's start.
+    from loscar_cli.launch.run_monitor import monitor_run
+    from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
+    from loscar_proto.rpc.address import parse_server
+
+    addresses = await server.read_addresses()
+    supervision = asyncio.create_task(server.supervise(), name="server")
+    try:
+        local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
+        script = ScriptOptions(
+            command=args.command,
+            name=options.reject_empty("--name", args.name),
+            num_workers=options.read_workers(args),
+            model_path=run_dir / "model.safetensors",
+            log_dir=run_dir / "logs",
+            log_level=args.log_level,
+            environment={"LOSCAR_JOIN": local_url, "LOSCAR_TOKEN": ""},
+        )
+        workers = ScriptWorkers(script)
+        supervision.add_done_callback(lambda _: workers.stop(signal.SIGTERM))
+        async with monitor_run(parse_server(local_url), ClientSecurity(), PORT_WAIT_S) as monitor:
+            _announce_start(args, selected, addresses)
+            status = await workers.train(monitor)
+            if not (monitor.is_finished or workers.stop_signal):
+                await _serve_other_workers(monitor, workers, supervision)
+    finally:
+        await _stop_server(server, supervision)
+    if monitor.is_finished:
+        announce(f"Report: {run_dir / 'report.html'}")
+    elif _has_checkpoint(run_dir):
+        announce(
+            f"Saved {selected.name} in {run_dir}. To continue it, run the same command again.",
+            "Other machines wait ten minutes for that. Later, run their command again too.",
+        )
+    return status
+
+
+def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:
+    from loscar_cli.tls.join_urls import format_private_address_note
+
+    if selected.note is not None:
+        announce(selected.note)
+    action = "Starting" if selected.is_new else "Resuming"
+    announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
+    announce(f"    {shlex.join(['loscar', 'join', addresses['join'], '--', *args.command])}")
+    if (note := format_private_address_note(addresses["join"])) is not None:
+        announce(note)
+    announce(f"Dashboard: {addresses['dashboard']}")
+
+
+async def _serve_other_workers(monitor: RunMonitor, workers: ScriptWorkers, supervision: asyncio.Task[None]) -> None:
+    """After this machine's command has failed, wait until the others have finished or left, or a signal arrives."""
+
+    def has_other_workers() -> bool:
+        return any(member.name not in workers.names for member in monitor.status.members)
+
+    if not has_other_workers():
+        return
+    announce(
+        "The script has ended on this machine, and the other machines continue. To train here again, run "
+        "`loscar join -- COMMAND` in another terminal. Ctrl+C saves the run and pauses it."
+    )
+    with ShutdownSignalHandler(lambda number, _: workers.stop(number)):
+        while has_other_workers() and not (monitor.is_finished or workers.stop_signal or supervision.done()):
+            await asyncio.wait([supervision], timeout=POLL_INTERVAL_S)
+    await monitor.summarize()
+
+
+async def _stop_server(server: LocalServer, supervision: asyncio.Task[None]) -> None:
+    with ShutdownSignalHandler(lambda *_: server.stop()):
+        server.stop()
+        done, _ = await asyncio.wait([supervision], timeout=QUIET_STOP_S)
+        if not done:
+            announce("Waiting until the run is saved and the other machines have what they need. Ctrl+C skips this.")
+        await supervision

@@ -1,0 +1,54 @@
+"""Decides how many workers run a command on this machine, and which GPUs each of them sees."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+from loscar_core.errors import ConfigError
+
+VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+QUERY_TIMEOUT_S = 30.0
+
+MULTI_GPU_LAUNCHERS = frozenset({"torchrun", "torch.distributed.run", "accelerate", "deepspeed"})
+"""Programs that start a process for each GPU by themselves. Those processes form one worker."""
+
+
+def list_gpus() -> list[str]:
+    """Return the GPUs that this process may use, as entries for CUDA_VISIBLE_DEVICES. This does not import PyTorch."""
+    if VISIBLE_DEVICES in os.environ:
+        entries = [entry.strip() for entry in os.environ[VISIBLE_DEVICES].split(",")]
+        return [entry for entry in entries if entry not in ("", "-1")]
+    # UUIDs, because nvidia-smi numbers the GPUs by their bus and CUDA by their speed.
+    query = ["nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader"]
+    try:
+        return subprocess.run(query, capture_output=True, text=True, check=True, timeout=QUERY_TIMEOUT_S).stdout.split()
+    except (OSError, subprocess.SubprocessError):
+        return []
+
+
+def plan_worker_environments(command: Sequence[str], num_workers: int | None) -> list[dict[str, str]]:
+    """Return the additional environment variables of each worker. `num_workers` defaults to the number of GPUs.
+
+    Raises:
+        ConfigError: If the GPUs cannot be divided equally among the workers.
+    """
+    starts_own_processes = any(Path(word).name in MULTI_GPU_LAUNCHERS for word in command)
+    if num_workers == 1 or (num_workers is None and starts_own_processes):
+        return [{}]
+    gpus = list_gpus()
+    count = num_workers or max(1, len(gpus))
+    if count == 1:
+        return [{}]
+    threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(max(1, (os.cpu_count() or 1) // count))}
+    if not gpus:
+        return [threads] * count
+    if len(gpus) % count and count % len(gpus):
+        raise ConfigError(f"--workers {count} cannot share {len(gpus)} GPUs equally").with_hint(
+            f"omit the option, or select the GPUs with {VISIBLE_DEVICES}"
+        )
+    per_worker = max(1, len(gpus) // count)
+    starts = (index * len(gpus) // count for index in range(count))
+    return [threads | {VISIBLE_DEVICES: ",".join(gpus[start : start + per_worker])} for start in starts]

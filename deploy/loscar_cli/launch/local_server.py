@@ -1,0 +1,85 @@
+"""Runs the server of `loscar launch` as a child process, and restarts it if it is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import signal
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+
+log = logging.getLogger("loscar")
+
+PAUSED_EXIT_STATUS = 128 + signal.SIGTERM
+MAX_RESTARTS = 5
+LOG_ROTATION_INTERVAL_S = 60.0
+
+
+class LocalServer:
+    """A `loscar server` process that ends with this process.
+
+    Args:
+        settings: The server's options, by name. They must select fixed ports, so that a restart keeps them.
+        log_file: File that receives the server's log.
+    """
+
+    _child: ChildProcess
+
+    def __init__(self, settings: Mapping[str, Any], log_file: Path) -> None:
+        self._settings = {**settings, "json": True}
+        self._log_file = log_file
+        self._children = ChildProcesses()
+        self._is_stopping = False
+
+    async def start(self) -> None:
+        self._child = await self._children.start("loscar_cli server", self._settings, self._log_file, read_stdout=True)
+
+    async def read_addresses(self) -> dict[str, str]:
+        """Wait until the server listens, and return the addresses that `loscar server --json` prints.
+
+        Raises:
+            LoscarError: The error with which the server has exited instead.
+        """
+        assert self._child.process.stdout is not None
+        line = await self._child.process.stdout.readline()
+        if not line:
+            await self._child.process.wait()
+            raise self._child.to_error("the server did not start")
+        addresses: dict[str, str] = json.loads(line)
+        return addresses
+
+    async def supervise(self) -> None:
+        """Return when the server has exited at the request of `stop`.
+
+        Raises:
+            LoscarError: If the server has failed, or could not be restarted.
+        """
+        num_restarts = 0
+        while True:
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._child.process.wait(), LOG_ROTATION_INTERVAL_S)
+            status = self._child.process.returncode
+            if status is None:
+                self._children.rotate_logs()
+            elif self._is_stopping and status in (0, PAUSED_EXIT_STATUS):
+                return
+            elif self._is_stopping or 0 <= status != PAUSED_EXIT_STATUS or num_restarts == MAX_RESTARTS:
+                raise self._child.to_error("the server failed")
+            else:
+                log.warning("the server was killed; starting it again from its checkpoint")
+                num_restarts += 1
+                await self.start()
+                await self.read_addresses()
+                if self._is_stopping:  # The request may have reached the previous process.
+                    self._child.process.terminate()
+
+    def stop(self) -> None:
+        """Ask the server to save the run and exit. A second call makes it exit without waiting for anything."""
+        self._is_stopping = True
+        with suppress(ProcessLookupError):
+            self._child.process.terminate()

@@ -1,0 +1,149 @@
+"""Remembers the runs that `loscar launch` has started from a directory, and decides whether a command resumes one.
+
+A name is never used twice, even if its directory was deleted. Workers of the old run may still be waiting for their
+server, and a server with the same run name would recover that run from them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import shlex
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from loscar_cli.options import to_arguments
+from loscar_cli.run_dir.writer import RunDirectory
+from loscar_core.errors import ConfigError
+from loscar_proto.rpc.address import LAUNCH_DIR
+from loscar_proto.system.atomic_files import open_atomic, write_atomic
+from loscar_proto.system.claims import try_claim
+
+SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
+"""A change to such a file among the command's arguments begins a new run. Other files may be the script's output."""
+
+
+@dataclass(frozen=True)
+class Invocation:
+    """What a run trains.
+
+    Attributes:
+        command: The training command.
+        options: The options that a run keeps when it is resumed, as command-line arguments.
+        checksums: SHA-256 of the scripts and configuration files that the command names, by path.
+    """
+
+    command: list[str]
+    options: list[str]
+    checksums: dict[str, str]
+
+    @classmethod
+    def describe(cls, command: Sequence[str], options: Mapping[str, Any]) -> Invocation:
+        checksums = {}
+        for word in command:
+            path = Path(word.rpartition("=")[2])
+            if path.suffix in SOURCE_SUFFIXES:
+                with suppress(OSError):
+                    checksums[str(path)] = hashlib.sha256(path.read_bytes()).hexdigest()
+        return cls(list(command), sorted(to_arguments(options)), checksums)
+
+    def find_change(self, earlier: Invocation) -> str | None:
+        """Return how this invocation differs from an earlier one, or None if it does not."""
+        if self.command != earlier.command:
+            return f"it ran `{shlex.join(earlier.command)}`"
+        if self.options != earlier.options:
+            return f"it was launched with {' '.join(earlier.options) or 'other options'}"
+        changed = (path for path, checksum in earlier.checksums.items() if self.checksums.get(path) != checksum)
+        return next((f"{path} has changed" for path in changed), None)
+
+
+class SelectedRun(NamedTuple):
+    """The run that a command starts or resumes. `note` explains why an unfinished run is not resumed."""
+
+    name: str
+    is_new: bool
+    note: str | None = None
+
+
+class RunHistory:
+    """The file `launch.json` in the directory of `loscar launch`. Only one process may open it at a time.
+
+    Attributes:
+        port: The port in the join URL, or None before the first run.
+
+    Raises:
+        ConfigError: If the directory is in use or cannot be written, or the file is damaged.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._file = directory / "launch.json"
+        if not try_claim(directory, "launch"):
+            raise ConfigError(f"another `loscar launch` is running in {directory}").with_hint(
+                "add a worker to its run with `loscar join -- COMMAND`, or choose another directory with --output"
+            )
+        try:
+            if directory == LAUNCH_DIR or not any(directory.glob("[!.]*")):
+                write_atomic(directory / ".gitignore", "*\n")  # The directory holds the server's private key.
+            content = json.loads(self._file.read_bytes()) if self._file.exists() else {"port": None, "runs": {}}
+            self.port: int | None = content["port"]
+            self._runs = {name: Invocation(**run) for name, run in content["runs"].items()}
+        except OSError as error:
+            raise ConfigError(f"--output {directory} cannot be written: {error.strerror}") from None
+        except (ValueError, KeyError, TypeError, AttributeError):
+            raise ConfigError(f"{self._file} is damaged").with_hint(
+                "delete it, and pass --run-name to continue an unfinished run"
+            ) from None
+
+    def select(self, invocation: Invocation, name: str | None) -> SelectedRun:
+        """Return the run called `name`, else the latest run if the invocation continues it, else a new run.
+
+        Raises:
+            ConfigError: If `name` is not a plain file name, or belongs to a run that cannot be continued.
+        """
+        if name is not None:
+            if not re.fullmatch(r"\w[\w.-]*", name):
+                raise ConfigError(f"--run-name must consist of letters, digits, dots and dashes, got {name!r}")
+            if not self._is_unused(name) and not self._is_unfinished(name):
+                raise ConfigError(f"run {name} has finished or was deleted").with_hint(
+                    "choose another --run-name, or omit the option"
+                )
+            return SelectedRun(name, is_new=self._is_unused(name))
+        note = None
+        latest = next(reversed(self._runs), None)
+        if latest is not None and self._is_unfinished(latest):
+            change = invocation.find_change(self._runs[latest])
+            if change is None:
+                return SelectedRun(latest, is_new=False)
+            note = f"Not resuming {latest}, because {change}. To resume it anyway, pass --run-name {latest}."
+        unused = filter(self._is_unused, (f"run-{number}" for number in count(1)))
+        return SelectedRun(next(unused), is_new=True, note=note)
+
+    def _is_unused(self, name: str) -> bool:
+        return name not in self._runs and not (self._directory / name).exists()
+
+    def _is_unfinished(self, name: str) -> bool:
+        return (self._directory / name).is_dir() and not RunDirectory.is_complete(self._directory / name)
+
+    def record(self, name: str, invocation: Invocation) -> None:
+        """Make `name` the latest run."""
+        self._runs.pop(name, None)
+        self._runs[name] = invocation
+        self._save()
+
+    def discard(self, name: str) -> None:
+        """Remove a new run that no worker has joined."""
+        shutil.rmtree(self._directory / name, ignore_errors=True)
+        del self._runs[name]
+        self._save()
+
+    def _save(self) -> None:
+        content = {"port": self.port, "runs": {name: asdict(run) for name, run in self._runs.items()}}
+        with open_atomic(self._file, mode=0o600) as file:  # A command may contain a secret.
+            file.write(json.dumps(content, indent=2).encode())

@@ -1,0 +1,87 @@
+"""Follows a run on behalf of `loscar launch` and `loscar join`, and tells the user what happens in it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from loscar._sync.retry_policy import RetryPolicy
+from loscar_cli.log_format import announce
+from loscar_cli.monitor.progress_log import ProgressLog
+from loscar_cli.monitor.status_text import format_summary
+from loscar_core.errors import LoscarError
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.status import RunStatus
+from loscar_proto.rpc.admin_client import AdminClient
+from loscar_proto.rpc.auth import ClientSecurity
+
+POLL_INTERVAL_S = 1.0
+
+MAX_MEMBERS_PER_SECOND = 8
+"""Every machine polls the status of all workers, so the interval grows with their number."""
+
+
+class RunMonitor:
+    """Polls the status of one run. Create it with `monitor_run`.
+
+    Attributes:
+        status: The latest status of the run.
+    """
+
+    def __init__(self, client: AdminClient, status: RunStatus) -> None:
+        self.status = status
+        self._client = client
+        self._log = ProgressLog()
+
+    @property
+    def is_finished(self) -> bool:
+        return self.status.phase == ServerPhase.FINISHED.value
+
+    async def refresh(self) -> None:
+        """Update the status if the server answers. The workers report outages and decide when to give up."""
+        try:
+            status = await self._client.status()
+        except LoscarError:
+            await self._client.close()
+            return
+        if status.run_id == self.status.run_id or not self.is_finished:  # The next run may have begun by now.
+            self.status = status
+            announce(*self._log.update(status))
+
+    async def summarize(self) -> None:
+        """Print the summary of the run if it has finished."""
+        await self.refresh()
+        if self.is_finished:
+            announce(*format_summary(self.status).splitlines())
+
+    async def poll(self) -> None:
+        """Refresh the status until this task is cancelled."""
+        while True:
+            await asyncio.sleep(max(POLL_INTERVAL_S, len(self.status.members) / MAX_MEMBERS_PER_SECOND))
+            await self.refresh()
+
+
+@asynccontextmanager
+async def monitor_run(server: str, security: ClientSecurity, connect_timeout_s: float) -> AsyncIterator[RunMonitor]:
+    """Wait for a server, and print its run's progress during the block.
+
+    Raises:
+        LoscarError: If the server refuses this client, or does not answer within `connect_timeout_s`.
+    """
+    retries = RetryPolicy(connect_timeout_s, connect_timeout_s)
+    async with AdminClient(server, security) as client:
+        while True:
+            try:
+                monitor = RunMonitor(client, await client.status())
+                break
+            except LoscarError as error:
+                if not error.retriable:
+                    raise
+                await client.close()
+                await asyncio.sleep(retries.on_failure(error, server))
+        polling = asyncio.create_task(monitor.poll(), name="status")
+        try:
+            yield monitor
+        finally:
+            polling.cancel()

@@ -1,0 +1,310 @@
+"""Tests of `loscar launch` and `loscar join`, with one directory for each machine and an unchanged script."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import sys
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import torch
+from paths import ROOT
+from processes import Process, Processes, alive, descendants, wait_until
+from safetensors.torch import load_file
+
+from loscar_core.errors import ConfigError, ConnectError, PortInUseError
+
+pytestmark = pytest.mark.timeout(300)
+
+WAIT_S = 120
+STEPS = 400
+COMMAND = sys.executable, "train.py", str(STEPS)
+LOOPBACK = "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1"
+
+
+class Machine:
+    """A directory with a copy of the script, in which commands run."""
+
+    def __init__(self, processes: Processes, directory: Path) -> None:
+        self.directory = directory
+        self.slow = directory / "slow"
+        self._processes = processes
+        directory.mkdir()
+        shutil.copy(ROOT / "tests/harness/launch_script.py", directory / "train.py")
+
+    def loscar(self, *arguments: str, **environment: str) -> Process:
+        (self.directory / "progress").unlink(missing_ok=True)
+        return self._processes.loscar(*arguments, cwd=self.directory, **environment)
+
+    def launch(self, *options: str, command: tuple[str, ...] = COMMAND, **environment: str) -> Process:
+        return self.loscar("launch", *LOOPBACK, *options, "--", *command, **environment)
+
+    def join(self, launch: Process) -> Process:
+        """Run the line that `launch` has printed."""
+        return self.loscar(*shlex.split(join_line(launch))[1:])
+
+    def wait_for_passes(self, process: Process, count: int) -> None:
+        def has_computed() -> bool:
+            assert process.popen.poll() is None, process.err
+            progress = self.directory / "progress"
+            return progress.exists() and int(progress.read_text() or 0) >= count
+
+        wait_until(has_computed, f"{count} micro-batches in {self.directory.name}", WAIT_S)
+
+    def result(self, gpu: str = "") -> dict[str, Any]:
+        result: dict[str, Any] = torch.load(self.directory / f"result-{gpu}.pt")
+        return result
+
+    @property
+    def runs(self) -> list[str]:
+        return sorted(path.name for path in (self.directory / ".loscar").iterdir() if path.is_dir())
+
+
+@pytest.fixture
+def desktop(processes: Processes, tmp_path: Path) -> Machine:
+    return Machine(processes, tmp_path / "desktop")
+
+
+@pytest.fixture
+def old_pc(processes: Processes, tmp_path: Path) -> Machine:
+    return Machine(processes, tmp_path / "old-pc")
+
+
+def join_line(launch: Process) -> str:
+    launch.wait_for_output("Dashboard: ", WAIT_S)
+    return re.findall(r"^ +(loscar join .*)$", launch.err, re.MULTILINE)[0]
+
+
+def expect_success(*processes: Process) -> None:
+    for process in processes:
+        assert process.wait(WAIT_S) == 0, process.err
+
+
+def start_slowly(machine: Machine, *options: str) -> Process:
+    machine.slow.touch()
+    launch = machine.launch(*options)
+    machine.wait_for_passes(launch, 10)
+    return launch
+
+
+def start_pair(desktop: Machine, old_pc: Machine) -> tuple[Process, Process]:
+    desktop.slow.touch()
+    old_pc.slow.touch()
+    launch = desktop.launch()
+    join = old_pc.join(launch)
+    desktop.wait_for_passes(launch, 10)
+    old_pc.wait_for_passes(join, 10)
+    return launch, join
+
+
+def assert_same_model(*results: dict[str, Any]) -> None:
+    for result in results:
+        torch.testing.assert_close(result["model"], results[0]["model"], rtol=0, atol=0)
+        assert result["test_loss"] < 0.2  # The targets have a variance of 4.
+
+
+def find_server(launch: Process) -> psutil.Process:
+    return next(child for child in descendants(launch.pid) if alive(child) and "server" in child.cmdline())
+
+
+def test_printed_line_adds_a_machine_and_both_save_the_same_model(desktop: Machine, old_pc: Machine) -> None:
+    launch, join = start_pair(desktop, old_pc)
+    assert desktop.loscar("status").wait() == 0
+    desktop.slow.unlink()
+    old_pc.slow.unlink()
+    expect_success(launch, join)
+
+    first, second = desktop.result(), old_pc.result()
+    assert first["draws"] == second["draws"]
+    assert_same_model(first, second)
+    assert len(first["computed"]) + len(second["computed"]) <= 2 * STEPS + 4
+    run_dir = desktop.directory / ".loscar/run-1"
+    torch.testing.assert_close(load_file(run_dir / "model.safetensors"), dict(first["model"]), rtol=0, atol=0)
+    assert (run_dir / "report.html").exists()
+    for process in (launch, join):
+        assert "Finished" in process.err
+        assert socket.gethostname().partition(".")[0] + "-2" in process.err
+
+
+@pytest.mark.slow
+def test_second_launch_starts_a_new_run_with_the_same_join_url(desktop: Machine) -> None:
+    first = desktop.launch()
+    expect_success(first)
+    second = desktop.launch()
+    expect_success(second)
+    assert join_line(first) == join_line(second)
+    assert "Starting run-2" in second.err
+    assert len(desktop.result()["computed"]) == 2 * STEPS
+
+    refused = desktop.launch("--run-name", "run-1")
+    assert refused.wait() == ConfigError.exit_code
+    assert "run run-1 has finished" in refused.err
+    assert desktop.runs == ["run-1", "run-2"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["ctrl_c", "sigint", "sigterm", "sigkill", "exception"])
+def test_same_command_resumes_an_interrupted_run(how: str, desktop: Machine) -> None:
+    launch = start_slowly(desktop)
+    desktop.wait_for_passes(launch, 20)
+    children = descendants(launch.pid)
+    if how == "ctrl_c":
+        os.killpg(launch.pid, signal.SIGINT)
+    elif how == "exception":
+        (desktop.directory / "fail").touch()
+    else:
+        launch.signal(signal.Signals[how.upper()])
+    assert launch.wait(WAIT_S) == {"sigterm": 143, "sigkill": -9, "exception": 1}.get(how, 130), launch.err
+    wait_until(lambda: not any(map(alive, children)), "the server and the script exit")
+    assert ("run the same command again" in launch.err) == (how != "sigkill")
+    assert ("Traceback" in launch.err) == (how == "exception")
+
+    desktop.slow.unlink()
+    (desktop.directory / "fail").unlink(missing_ok=True)
+    resumed = desktop.launch()
+    expect_success(resumed)
+    assert "Resuming run-1" in resumed.err
+    assert " 0 never trained" in resumed.err
+    assert join_line(launch) == join_line(resumed)
+    assert how == "sigkill" or not set(desktop.result()["computed"]) & set(range(1, 8))
+    assert_same_model(desktop.result())
+
+
+@pytest.mark.slow
+def test_other_machine_continues_when_a_paused_run_is_resumed(desktop: Machine, old_pc: Machine) -> None:
+    launch, join = start_pair(desktop, old_pc)
+    os.killpg(launch.pid, signal.SIGINT)
+    assert launch.wait(WAIT_S) == 130
+    resumed = desktop.launch()
+    desktop.wait_for_passes(resumed, 10)
+    desktop.slow.unlink()
+    old_pc.slow.unlink()
+    expect_success(resumed, join)
+    assert_same_model(desktop.result(), old_pc.result())
+
+
+@pytest.mark.slow
+def test_other_machine_finishes_the_run_after_the_first_script_has_failed(desktop: Machine, old_pc: Machine) -> None:
+    launch, join = start_pair(desktop, old_pc)
+    (desktop.directory / "fail").touch()
+    launch.wait_for_output("the other machines continue", WAIT_S)
+    old_pc.slow.unlink()
+    expect_success(join)
+    assert launch.wait(WAIT_S) == 1
+    assert "Finished" in launch.err
+    saved = load_file(desktop.directory / ".loscar/run-1/model.safetensors")
+    torch.testing.assert_close(saved, dict(old_pc.result()["model"]), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_killed_server_is_restarted(desktop: Machine) -> None:
+    launch = start_slowly(desktop)
+    find_server(launch).kill()
+    launch.wait_for_output("the server was killed", WAIT_S)
+    desktop.slow.unlink()
+    expect_success(launch)
+    assert_same_model(desktop.result())
+    assert "Finished" in launch.err
+
+
+@pytest.mark.slow
+def test_edited_script_starts_a_new_run_that_waiting_workers_cannot_join(desktop: Machine, old_pc: Machine) -> None:
+    launch, join = start_pair(desktop, old_pc)
+    os.killpg(launch.pid, signal.SIGINT)
+    assert launch.wait(WAIT_S) == 130
+    with (desktop.directory / "train.py").open("a") as script:
+        script.write("print('edited')\n")
+    edited = start_slowly(desktop)
+    assert "Not resuming run-1, because train.py has changed" in edited.err
+    assert join.wait(WAIT_S) != 0
+    desktop.slow.unlink()
+    expect_success(edited)
+    assert len(desktop.result()["computed"]) == 2 * STEPS
+
+
+@pytest.mark.slow
+def test_each_gpu_gets_a_worker(desktop: Machine, tmp_path: Path) -> None:
+    """The machine has no GPU, so a script stands in for `nvidia-smi`, and the workers train on the CPU."""
+    nvidia_smi = tmp_path / "nvidia-smi"
+    nvidia_smi.write_text("#!/bin/sh\necho GPU-a; echo GPU-b\n")
+    nvidia_smi.chmod(0o755)
+    launch = desktop.launch("--min-workers", "2", PATH=f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    expect_success(launch)
+    results = desktop.result("GPU-a"), desktop.result("GPU-b")
+    assert_same_model(*results)
+    assert sum(len(result["computed"]) for result in results) <= 2 * STEPS + 4
+    assert "never trained" in (desktop.directory / ".loscar/run-1/logs/worker-2.log").read_text()
+
+
+@pytest.mark.slow
+def test_machines_that_train_at_their_own_pace_are_not_seeded(desktop: Machine, old_pc: Machine) -> None:
+    launch = desktop.launch("--no-split-work", "--min-workers", "2")
+    expect_success(old_pc.join(launch), launch)
+    first, second = desktop.result(), old_pc.result()
+    assert first["draws"] != second["draws"]
+    assert len(first["computed"]) == len(second["computed"]) == 2 * STEPS
+    assert_same_model(first, second)
+
+
+@pytest.mark.slow
+def test_own_seed_wins_and_processes_of_a_pool_draw_different_numbers(desktop: Machine) -> None:
+    (desktop.directory / "draw.py").write_text(
+        "import multiprocessing, random\n"
+        "import numpy as np\n"
+        "def draw(): return random.random(), np.random.rand()\n"
+        "if __name__ == '__main__':\n"
+        "    random.seed(5); np.random.seed(5)\n"
+        "    import torch\n"
+        "    print(draw() == (random.Random(5).random(), np.random.RandomState(5).rand()))\n"
+        "    with multiprocessing.get_context('spawn').Pool(1, maxtasksperchild=1) as pool:\n"
+        "        print(len({*pool.apply(draw), *pool.apply(draw)}))\n"
+    )
+    launch = desktop.launch(command=(sys.executable, "draw.py"))
+    launch.wait(WAIT_S)
+    assert launch.out.split() == ["True", "4"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ((), "a training command is missing"),
+        (("--max-steps", "5", "--", "true"), "--max-steps needs --no-split-work"),
+        (("--run-name", "../up", "--", "true"), "--run-name must consist of"),
+        (("--workers", "0", "--", "true"), "--workers must be at least 1"),
+        pytest.param(("--density", "7", "--", "true"), "--density", marks=pytest.mark.slow),
+        pytest.param(("--", "no-such-program"), "no-such-program: No such file", marks=pytest.mark.slow),
+        pytest.param(("--", "true"), "no PyTorch optimizer has taken a step", marks=pytest.mark.slow),
+    ],
+)
+def test_bad_input_is_explained_and_leaves_no_run(arguments: tuple[str, ...], message: str, desktop: Machine) -> None:
+    launch = desktop.loscar("launch", *LOOPBACK, *arguments)
+    assert launch.wait() == ConfigError.exit_code
+    assert message in launch.err
+    assert "Traceback" not in launch.err
+    assert not list(desktop.directory.glob(".loscar/run-*"))
+
+
+@pytest.mark.slow
+def test_second_launch_in_a_busy_directory_or_on_a_busy_port_is_refused(desktop: Machine, old_pc: Machine) -> None:
+    launch = start_slowly(desktop)
+    second = desktop.launch()
+    assert second.wait() == ConfigError.exit_code
+    assert "another `loscar launch` is running" in second.err
+
+    address = re.findall(r"loscar://([^/]+)/", join_line(launch))[0]
+    third = old_pc.launch("--listen", address)
+    assert third.wait() == PortInUseError.exit_code
+    assert old_pc.runs == []
+
+
+def test_join_does_not_start_the_command_without_a_server(desktop: Machine) -> None:
+    join = desktop.loscar("join", "127.0.0.1:1", "--connect-timeout", "0", "--", "touch", "started")
+    assert join.wait() == ConnectError.exit_code
+    assert not (desktop.directory / "started").exists()

@@ -1,0 +1,95 @@
+"""Tests of how `loscar launch` chooses its run and divides the GPUs."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
+from loscar_cli.launch.run_history import Invocation, RunHistory
+from loscar_core.errors import ConfigError
+
+COMMAND = ["python", "train.py", "--config=run.yaml", "--out", "result.json"]
+
+
+@pytest.fixture
+def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunHistory:
+    """A history whose latest run, run-1, has trained `COMMAND` and is unfinished."""
+    monkeypatch.chdir(tmp_path)
+    for name in ("train.py", "run.yaml"):
+        Path(name).write_text("first")
+    RunHistory(Path(".loscar")).record("run-1", Invocation.describe(COMMAND, {}))
+    Path(".loscar/run-1").mkdir()
+    return RunHistory(Path(".loscar"))
+
+
+def test_file_that_the_script_has_written_does_not_prevent_resuming(history: RunHistory) -> None:
+    Path("result.json").write_text("{}")
+    assert history.select(Invocation.describe(COMMAND, {}), None) == ("run-1", False, None)
+
+
+@pytest.mark.parametrize(
+    ("edited", "arguments", "options", "reason"),
+    [
+        ("train.py", [], {}, "train.py has changed"),
+        ("run.yaml", [], {}, "run.yaml has changed"),
+        ("other.py", ["--lr", "1"], {}, "it ran `python train.py"),
+        ("other.py", [], {"seed": "3"}, "it was launched with other options"),
+    ],
+)
+def test_changed_training_starts_a_new_run_unless_the_old_one_is_named(
+    edited: str, arguments: list[str], options: dict[str, str], reason: str, history: RunHistory
+) -> None:
+    Path(edited).write_text("second")
+    invocation = Invocation.describe(COMMAND + arguments, options)
+    name, is_new, note = history.select(invocation, None)
+    assert (name, is_new) == ("run-2", True)
+    assert reason in str(note)
+    assert history.select(invocation, "run-1") == ("run-1", False, None)
+
+
+def test_name_of_a_deleted_run_is_not_used_again(history: RunHistory) -> None:
+    shutil.rmtree(".loscar/run-1")
+    assert history.select(Invocation.describe(COMMAND, {}), None) == ("run-2", True, None)
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"port": 1, "runs": {"a": {}}}'])
+def test_damaged_history_is_refused(content: str, tmp_path: Path) -> None:
+    (tmp_path / "launch.json").write_text(content)
+    with pytest.raises(ConfigError, match="is damaged"):
+        RunHistory(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("visible", "program", "num_workers", "expected"),
+    [
+        ("2,3", "python", None, ["2", "3"]),
+        ("0,1,2,3", "python", 2, ["0,1", "2,3"]),
+        ("0,1", "python", 4, ["0", "0", "1", "1"]),
+        ("0,1", "python", 1, [None]),
+        ("0,1", "/bin/torchrun", None, [None]),
+        ("", "python", None, [None]),
+        ("-1", "python", 2, [None, None]),
+    ],
+)
+def test_visible_gpus_are_divided_among_the_workers(
+    visible: str, program: str, num_workers: int | None, expected: list[str | None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VISIBLE_DEVICES, visible)
+    environments = plan_worker_environments([program, "train.py"], num_workers)
+    assert [environment.get(VISIBLE_DEVICES) for environment in environments] == expected
+
+
+def test_unequal_division_of_gpus_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(VISIBLE_DEVICES, "0,1,2")
+    with pytest.raises(ConfigError, match="cannot share 3 GPUs"):
+        plan_worker_environments(["python"], 2)
+
+
+def test_process_that_starts_the_command_does_not_import_pytorch() -> None:
+    code = "import sys, loscar_cli.commands.launch, loscar_cli.launch.script; sys.exit('torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
