@@ -8,7 +8,7 @@ from datetime import timedelta
 from loscar._sync.status import SessionStatus
 from loscar_core.protocol.config import estimate_remaining_s
 
-log = logging.getLogger("loscar.worker")
+log = logging.getLogger("loscar.worker.progress")
 
 INITIAL_LOG_INTERVAL_S = 10.0
 MAX_LOG_INTERVAL_S = 60.0
