@@ -8,6 +8,9 @@ from typing_extensions import Self
 
 import loscar_core.backports  # noqa: F401  Python 3.10 needs it to show `__notes__`.
 
+NO_SPLIT_REMEDY = "give `loscar launch` --no-split-work, or start `loscar server` without --split-work and --steps"
+"""The end of a hint for a worker that cannot take part in a run that splits the work."""
+
 
 class LoscarError(Exception):
     """Base class of all LOSCAR errors. `str(error)` is one line that says what happened.
@@ -145,8 +148,8 @@ class RunMismatchError(ProtocolError):
     exit_code = 7
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "to join this server's run, check the address, and omit --run-name and any --checkpoint of another run. "
-        "Or start the server with the worker's --run-name"
+        "to join this server's run, start the worker again without --run-name or a --checkpoint of another run. "
+        "To continue the worker's run, check the address, or serve that run with its --run-name"
     )
 
 
@@ -157,8 +160,8 @@ class RunFinishedError(RunMismatchError):
     """Whether this worker took part in the run and already has its final model."""
 
     hint = (
-        "stop that server and start one for the new run, or connect to the new run's address; `loscar fetch` saves "
-        "the finished run's model; with --min-workers N, a server waits for N workers before it starts"
+        "start a new run first: repeat `loscar launch`, or replace that `loscar server`, whose --min-workers N waits "
+        "for N workers; `loscar fetch` saves the finished run's model"
     )
 
 
@@ -209,7 +212,7 @@ class DivergedError(ProtocolError):
     exit_code = 13
     hint = (
         "the training diverged: check this worker's learning rate and data, or clip gradients; if its higher loss "
-        "is intended, start the server with --divergence-factor off"
+        "is intended, start the run with --divergence-factor off"
     )
 
 
@@ -226,7 +229,7 @@ class NonFiniteError(DivergedError):
 class RejectedError(LoscarError):
     """The server did not admit the worker: it is full, or its name or index is in use. A later attempt may succeed."""
 
-    summary = "the server is full, or the name or the slot is in use"
+    summary = "the server is full, or the worker's name or index is in use"
     exit_code = 14
     grpc_status = "RESOURCE_EXHAUSTED"
     retriable = True
@@ -245,7 +248,7 @@ class SupersededError(LoscarError):
 class ReplicaDivergedError(LoscarError):
     """The worker's replica had the wrong checksum again, right after it was downloaded anew."""
 
-    summary = "this machine's replica differs from the server's"
+    summary = "this machine's copy of the global model differs from the server's"
     exit_code = 16
     grpc_status = "DATA_LOSS"
     hint = "this machine computes different sums: check its memory, and that nothing sets flush-to-zero"
@@ -274,7 +277,7 @@ class ServerLostError(LoscarError):
     exit_code = 19
     grpc_status = "UNAVAILABLE"
     retriable = True
-    hint = "restart the server with the same --run-name; it recovers the run's state from the workers"
+    hint = "repeat `loscar launch`, or restart `loscar server` with --resume or the same --run-name; then join again"
 
 
 class ModelUnavailableError(LoscarError):

@@ -364,7 +364,7 @@ class ServerStateMachine(ServerState):
             self._recover()
             for member in list(self.members.by_peer.values()):  # They rejoin with reports of their replicas.
                 self.dismiss(
-                    member, LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run"
+                    member, LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting model of this run"
                 )
         if self.layout is None:
             self.layout = hello.layout
@@ -378,7 +378,7 @@ class ServerStateMachine(ServerState):
             member.is_contributing = True
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller, member.is_cut_often))
         if member.stats.num_cuts == MAX_LOGGED_CUTS:
-            self.log(f"the stream of worker {member.name} is cut again and again; further cuts are not logged")
+            self.log(f"the connection of worker {member.name} is cut again and again; further cuts are not logged")
         starts_recovery = hello.position.round > 0 and not self.has_committed_model and not self.handler.is_recovering
         if starts_recovery:
             self._recover()
@@ -476,7 +476,7 @@ class ServerStateMachine(ServerState):
 
     def _recover(self) -> None:
         """Abandon the run that this server has started, and recover the run that the workers hold."""
-        self.log("workers hold a replica of this run; recovering it")
+        self.log("the workers hold this run's model; recovering it")
         abandoned = self.handler.abandon_replica()
         self.enter_phase(ServerPhase.RECOVERING)
         self._switch_handler(Recovery(self, is_recovering=True, abandoned=abandoned))

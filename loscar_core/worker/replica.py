@@ -214,8 +214,8 @@ class WorkerReplica(GlobalModelReplica):
                 after[:] = before
             if self.status is ReplicaStatus.UNVERIFIED:
                 raise ReplicaDivergedError(
-                    f"the worker's replica diverged from the global model again in round {commit.round}: "
-                    f"its digest is {digest:08x}, the server's is {commit.digest:08x}"
+                    f"the worker's copy of the global model differs again in round {commit.round}: "
+                    f"its checksum is {digest:08x}, the server's is {commit.digest:08x}"
                 )
             self.status = ReplicaStatus.RESYNCING
             return None

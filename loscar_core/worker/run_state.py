@@ -132,7 +132,7 @@ class RunProgress:
     def check_term(self, welcome: Welcome) -> None:
         """Raise RoundMismatchError if the server is stale, because this worker has seen a later term."""
         if welcome.term < self.term and not welcome.recovering:
-            raise RoundMismatchError(f"the server is in term {welcome.term}; this worker has been in {self.term}")
+            raise RoundMismatchError("this server is outdated: the worker has been connected to a newer one")
 
     def on_welcome(self, welcome: Welcome, *, use_run_time: bool) -> None:
         self.pending_workers = welcome.pending_workers

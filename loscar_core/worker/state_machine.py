@@ -681,15 +681,13 @@ class WorkerStateMachine:
     def _initialize_model(self, *, weights_differ: bool) -> list[WorkerEffect]:
         """Return the actions that load the global model into the local model when the worker first joins the run."""
         self.run.initialized = True
-        if not weights_differ:
-            return [InitializeModel(None, self.replica.buffers)]
-        round_ = self.replica.position.round
-        source = f"the global model of round {round_}" if round_ else "the initial model"
-        warning = LogWarning(
-            f"the weights of worker {self.membership.name} differed from {source} and were replaced; the server's "
-            "--init-from chooses the initial model"
-        )
-        return [InitializeModel(self.replica.vector, self.replica.buffers), warning]
+        effects: list[WorkerEffect] = [
+            InitializeModel(self.replica.vector if weights_differ else None, self.replica.buffers)
+        ]
+        if weights_differ and self.replica.position.round == 0:  # Later, the weights differ as a matter of course.
+            text = f"{self.membership.name} starts from the run's initial model in place of its own weights"
+            effects.append(LogWarning(text, is_informational=True))
+        return effects
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
         """Return the actions that reset the local model after the run was rolled back or extended."""

@@ -56,18 +56,15 @@ SECOND_INTERRUPT_WINDOW_S = 5.0
 def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
     """Return the log level and message for an event that the state machine emits, or None if it is not logged."""
     match effect:
-        case fx.MemberJoined(name, slot, caller, is_routine):
+        case fx.MemberJoined(name, _, caller, is_routine):
             level = logging.DEBUG if is_routine else logging.INFO
-            return level, f"{name} joined at slot {slot}" + (f" ({caller})" if caller.address else "")
+            return level, f"{name} joined" + (f" ({caller})" if caller.address else "")
         case fx.MemberLeft(departure, is_routine):
             level = logging.DEBUG if is_routine else logging.INFO
-            return level, f"{departure.name} left: {departure.reason.value}" + (
-                f" ({departure.detail})" if departure.detail else ""
-            )
+            return level, f"{departure.name} left" + (f": {departure.detail}" if departure.detail else "")
         case fx.RunStarted(position, members):
-            action = "resumed" if position.round > 0 else "started"
-            text = f"{action} training at round {position.round} (term {position.term}) with {members} workers"
-            return logging.INFO, text
+            action = f"resumed training at round {position.round}" if position.round > 0 else "started training"
+            return logging.INFO, f"{action} with {members} worker{'' if members == 1 else 's'}"
         case fx.RoundCommitted() as commit:
             included = f"{len(commit.included)} of {commit.members}"
             text = f"round {commit.position} committed: {included} in {commit.duration_s:.3f} s"
@@ -75,7 +72,7 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
         case fx.RunFinished(reason):
             return logging.INFO, f"run finished: {reason}"
         case fx.SteppedDown(detail):
-            return logging.WARNING, f"stepping down: {detail}"
+            return logging.WARNING, f"this server stops, because another one has continued its run: {detail}"
         case fx.LogLine(text, is_debug=True):
             return logging.DEBUG, text
         case fx.LogLine(text, is_warning):
@@ -158,7 +155,7 @@ class ServerProcess:
             self._event_log.record(effect, self.service.machine.terms.current)
         if isinstance(effect, fx.RunStarted):
             if (aggregator := self.service.machine.handler.aggregator) is not None:
-                log.info("memory policy: %s", aggregator.memory_policy.describe())
+                log.debug("memory policy: %s", aggregator.memory_policy.describe())
             self._report_ignored_options()
         if self._saver is not None:
             self._saver.request_save_if_end_is_at_risk()
@@ -280,14 +277,17 @@ class ServerProcess:
     def log_paused(self) -> None:
         """Log whether a paused run's state is in a checkpoint or only on its workers. Call after `close`."""
         replica = self.service.machine.replica
-        name = self.service.machine.run_name
-        resume_hint = "" if self._options.run_name else f"; to continue, start the next server with --run-name {name}"
         if replica is None:
             log.info("paused; this server had no run")
-        elif replica.position == self._saved_position:
-            log.info("paused run %s at %s, which is saved%s", name, replica.position, resume_hint)
+            return
+        name = self.service.machine.run_name
+        if self._options.checkpoint_dir is None:
+            change = "" if self._options.run_name else f" with --run-name {name}"
         else:
-            log.info("paused run %s at %s, which the workers hold%s", name, replica.position, resume_hint)
+            change = "" if self._options.resume is True else " with a plain --resume"
+        state = "which is saved" if replica.position == self._saved_position else "which the workers hold"
+        text = "paused run %s at round %d, %s; to continue, repeat the command%s"
+        log.info(text, name, replica.position.round, state, change)
 
 
 async def serve(

@@ -61,7 +61,7 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
                 f"none of the {num_checkpoints} checkpoints in {store.directory} is intact: give --run-name to recover "
                 "the run from its workers, or choose another directory to start a new run"
             )
-        log.warning("no checkpoint to resume from in %s", store.directory)
+        log.info("no checkpoint to resume from in %s", store.directory)
         return StartState(run_name or store.run_name or "")  # The run's workers may still hold its state.
 
     if run_name is not None and saved.run_id != run_id_from_name(run_name):
@@ -82,7 +82,7 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
             saved.finish_reason,
             "--steps" if saved.config.split_work else "--rounds, --duration or --max-steps",
         )
-    log.info("resuming run %s from its checkpoint at %s", saved.run_name, saved.replica.position)
+    log.info("resuming run %s from its checkpoint at round %d", saved.run_name, saved.replica.position.round)
     return StartState(run_name or saved.config.name, saved)
 
 

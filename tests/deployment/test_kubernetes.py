@@ -413,7 +413,7 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     # An evicted worker drains, and exits with a nonzero status so that its index does not count as complete.
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 128 + signal.SIGTERM, worker.err
-    server.wait_for_output("loscar-worker-0 left: left")
+    server.wait_for_output("loscar-worker-0 left")
     worker = node.start("Job", "loscar-worker", **changes)
     worker.wait_for_output("resumes from")
     # The server's pod is replaced, and the new server resumes the run at the same address.

@@ -125,7 +125,7 @@ def test_job_trains_a_script_and_saves_the_model(processes: Processes, cluster: 
     job = Job(processes, cluster, tmp_path, "normal")
     assert job.wait() == 0, job.process.err
     np.testing.assert_allclose(load_file(job.model)["weight"], 3, atol=0.05)
-    assert "which is finished" in job.process.out
+    assert "(finished)" in job.process.out
     assert "loscar://" not in job.process.out + job.process.err
 
 

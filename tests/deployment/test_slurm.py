@@ -86,7 +86,7 @@ def test_elements_resume_after_requeue_and_finish_together(cluster: Cluster) -> 
     first, second = cluster.element(0), cluster.element(1)
     for element in (first, second):
         wait_until(logged_at_least(element, "joined run", 1), "the worker joins")
-    assert wait_until(lambda: "training at round" in cluster.server_log, "the run has started")
+    assert wait_until(lambda: re.search("(started|resumed) training", cluster.server_log), "the run has started")
 
     # An element that runs only a worker approaches its time limit.
     second.signal(signal.SIGUSR1)

@@ -218,7 +218,7 @@ def test_units_train_with_tls_and_survive_sigterm(tmp_path: Path, processes: Pro
     kill = getattr(signal, unit("loscar-worker@.service")["Service"]["KillSignal"])
     worker.signal(kill)
     assert worker.wait() == 0, worker.err
-    server.wait_for_output("w0 left: left")
+    server.wait_for_output("w0 left")
     restarted = processes.loscar(*worker.arguments[3:], cwd=HARNESS)
     restarted.wait_for_output("resumes from")
     # `systemctl restart` of the server.

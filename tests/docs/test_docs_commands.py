@@ -73,7 +73,7 @@ SCENARIOS = {
             SAVED,
             SERVER | SOON | {"--duration 10m": "--rounds 30"},
             more="--linger 0s",
-            says="training at round",
+            says="resumed training at round",
         ),
         Wait(),
     ),

@@ -396,7 +396,7 @@ def test_mismatched_worker_is_rejected(
         other = "00112233445566778899aabbccddeeff"
         message = f"this server holds run {server.run_id}, not the worker's"
         assert run_failing(7, *worker(server, "--run-name", other)) == message
-        assert run_failing(3, *worker(server, "--slot", "5000")) == "slot 5000 is outside 0..99"
+        assert run_failing(3, *worker(server, "--slot", "5000")) == "--slot 5000 is outside 0..99"
         assert "a worker's name must be 1 to 200 printable" in run_failing(3, *worker(server, "--name", "x" * 201))
         with monkeypatch.context() as patch:
             patch.setattr(worker_engine, "PROTOCOL_VERSION", 99)

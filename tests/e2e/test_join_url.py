@@ -159,7 +159,7 @@ def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Pr
     issuer = JoinUrlIssuer(tmp_path)
     anna, admin = issuer.issue("anna"), issuer.issue("admin", may_stop=True)
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
-        server.wait_for_output("w joined at slot 0 (join URL anna, address 127.0.0.1)")
+        server.wait_for_output("w joined (join URL anna, address 127.0.0.1)")
         assert [(member.join_url_name, member.address) for member in get_status(anna).members] == [
             ("anna", "127.0.0.1")
         ]

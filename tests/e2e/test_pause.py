@@ -41,7 +41,7 @@ def pause(server: Server) -> None:
     assert server.wait() == PAUSED, server.err
     assert "pausing the run" in server.err
     assert "ending the run" not in server.err
-    assert server.err.count("left: server-stopped (the server is shutting down)") == 3
+    assert server.err.count("left: the server is shutting down") == 3
     assert "Traceback" not in server.err
 
 
@@ -58,7 +58,9 @@ def test_paused_run_resumes_without_losing_contributions(
     held = crew.hold_round_open()
     pause(first)
     if checkpoints:
-        assert f"paused run crew at 1:{held.last_round}, which is saved" in first.err
+        assert (
+            f"paused run crew at round {held.last_round}, which is saved; to continue, repeat the command" in first.err
+        )
         store = CheckpointStore(directory)
         saved = store.load_newest()
         store.close()  # Release the directory's lock for the next server.

@@ -104,7 +104,7 @@ def test_preempted_worker_resumes_where_it_stopped(processes: Processes, tmp_pat
     counts = result["contributions"]
     assert counts["sent"] == counts["included"] + counts["deferred"]
     assert counts["outstanding"] == 0
-    assert f"recovering 1:{position}" in new_server.err or f"recovering 1:{position - 1}" in new_server.err
+    assert f"recovering round {position}" in new_server.err or f"recovering round {position - 1}" in new_server.err
 
 
 @pytest.mark.slow

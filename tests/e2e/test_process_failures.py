@@ -87,7 +87,7 @@ def test_worker_retries_until_its_server_starts_or_it_times_out(
     lines = failing.err.splitlines()
     assert len(lines) == 3
     assert f"no server at {nowhere} yet (" in lines[0]
-    assert lines[0].endswith("): trying for 3 s")
+    assert "): trying for 3 s; " in lines[0]
     assert lines[1].startswith(f"loscar: no server at {nowhere} within 3 s: ")
     assert "the server closed the connection; it may require TLS" in lines[0]
     assert failing.out == patient.out == ""

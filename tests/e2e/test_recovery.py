@@ -34,7 +34,7 @@ def test_server_crash_loses_no_contributions_in_flight(processes: Processes, cre
     first.wait()
     second = processes.server(*crew.server_flags, "--min-workers", "3", listen=first.address)
     crew.assert_round_resumes(second, held)
-    assert "workers hold a replica of this run; recovering it" in second.err
+    assert "the workers hold this run's model; recovering it" in second.err
     crew.end_and_audit(second)
 
 
@@ -76,7 +76,7 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
         move_address_to(first)
         crew.train_until(lambda: first.popen.poll() is not None, "the first server steps down")
         assert first.wait() == 19
-        assert "stepping down" in first.err
+        assert "another one has continued its run" in first.err
         assert [e["term"] for e in crew.events("stepped-down")] == [1]
         move_address_to(replacement)
         crew.train_until(lambda: len(status_of(replacement.address).members) == 3, "all workers return")
@@ -135,7 +135,7 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
     gone = [d for d in json.loads(status.out)["departures"] if d["name"] == "stalling"]
     assert [d["reason"] for d in gone] == ["lease-expired"]
     assert [e["reason"] for e in crew.events("gone")] == ["lease-expired"]
-    assert "stalling left: lease-expired (no message for 3 s)" in server.err
+    assert "stalling left: no message for 3 s" in server.err
     crew.wait_for_rounds(server)
 
     process.signal(signal.SIGCONT)

@@ -41,6 +41,7 @@ def step_until(session: loscar.Session, condition: Callable[[], Any]) -> None:
 def test_worker_in_the_first_slot_supplies_the_initial_model_although_it_joins_last(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "loscar")
     server = processes.server("--min-workers", "2")
     fresh, trained = filled(0), filled(3)
     with ThreadPoolExecutor(1) as pool:
@@ -49,8 +50,8 @@ def test_worker_in_the_first_slot_supplies_the_initial_model_although_it_joins_l
         sessions = [loscar.join(server.address, trained, name="trained", slot=0), first.result()]
     assert values_of(fresh) == values_of(trained) == {3}
     server.wait_for_output("the initial model comes from worker trained; it replaces the different weights of fresh")
-    assert "the weights of worker fresh differed from the initial model and were replaced" in caplog.text
-    assert "worker trained differed" not in caplog.text
+    assert "fresh starts from the run's initial model in place of its own weights" in caplog.text
+    assert "trained starts from" not in caplog.text
     for session in sessions:
         session.close()
 

@@ -233,7 +233,7 @@ def test_worker_reconnects_under_tls(processes: Processes, pki: Path) -> None:
     restarted = start("secret")
     member.train_until(lambda: member.round >= last_round + 3, "rounds advance")
     assert member.session.status.reconnects == 1
-    assert f"recovering 1:{last_round}" in restarted.err
+    assert f"recovering round {last_round}" in restarted.err
     assert get_status(listen, ClientSecurity("secret", ca)).term == 2
     assert member.session.status.contributions["deferred"] == 0
     member.session.close()

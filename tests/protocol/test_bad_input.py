@@ -41,7 +41,7 @@ HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "no name": ({"name": ""}, ConfigError, "name"),
     "odd name": ({"name": "a\nb"}, ConfigError, "name"),
     "long name": ({"name": "a" * 201}, ConfigError, "name"),
-    "term": ({"term": 2, "position": Position(2, 1)}, RoundMismatchError, "this server is in term 1"),
+    "term": ({"term": 2, "position": Position(2, 1)}, RoundMismatchError, "from a newer server"),
 }
 
 

@@ -24,7 +24,7 @@ def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return:
     server.hello(first_to_return, **report)
     assert server.machine.phase is ServerPhase.RECOVERING
     assert server.closed[9].goodbye == Goodbye(
-        LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run"
+        LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting model of this run"
     )
     server.hello(19, "w9", **fresh_report)
     server.hello(3 - first_to_return, **report)

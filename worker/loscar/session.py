@@ -46,6 +46,7 @@ from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.data import AssignedBatchSampler, make_dataset_spec
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import (
+    NO_SPLIT_REMEDY,
     ConfigError,
     InterruptedRunError,
     MalformedMessageError,
@@ -397,8 +398,7 @@ class Session:
         data_cursors = servers.primary_connection.data_cursors
         if not stats.steps and servers.status.splits_work and not data_cursors.follows_micro_batches:
             raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
-                "join with `loscar join -- COMMAND`, loscar.attach or a LoscarCallback, or start the server without "
-                "--steps and --split-work"
+                f"join with `loscar join -- COMMAND`, loscar.attach or a LoscarCallback, or {NO_SPLIT_REMEDY}"
             )
         started_s = time.perf_counter()
         idle_before_s = stats.idle_s

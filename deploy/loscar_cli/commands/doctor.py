@@ -88,6 +88,8 @@ def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
         yield "listen", lambda: check_listen_address(args.listen)
     if args.server is not None or find_default_server() is not None:
         yield "server", lambda: check_server(args.server, security)
+    elif args.listen is None:
+        yield "server", report_missing_join_url
     if args.task is not None:
         yield "task", lambda: check_task(args.task, args.data_dir)
     if args.output is not None:
@@ -131,6 +133,10 @@ def check_listen_address(address: str) -> str:
     return f"{address} is free"
 
 
+def report_missing_join_url() -> str:
+    raise CheckWarning("not checked, since no join URL was given; pass the URL that `loscar launch` prints")
+
+
 def check_server(target: str | None, security: ClientSecurity) -> str:
     import asyncio
 
@@ -148,7 +154,7 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
         if reply.protocol_version != PROTOCOL_VERSION:
             text = f"{address} uses protocol {reply.protocol_version}, but this client uses {PROTOCOL_VERSION}"
             raise VersionMismatchError(text)
-        run = f"run {reply.run_name}, {reply.phase}, round {reply.round}, {len(reply.members)} members"
+        run = f"run {reply.run_name}, {reply.phase}, round {reply.round}, {len(reply.members)} workers"
         server = f"the server's iroh address ({route})" if route else address
         return f"{server} replied in {elapsed_s * 1000:.0f} ms: {run}"
 

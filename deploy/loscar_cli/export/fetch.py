@@ -66,7 +66,7 @@ async def fetch(
         result = {"file": str(output), "run_id": status.run_id, "phase": status.phase, "bytes": size}
         print_json({**result, "term": first.position.term, "round": first.position.round})
     else:
-        print(f"{output}: {size:,} bytes of run {status.run_name} at {first.position}, which is {status.phase}")
+        print(f"{output}: {size:,} bytes from round {first.position.round} of run {status.run_name} ({status.phase})")
         if config_from is None and layout.has_unsaved_state:
             print("the file lacks frozen tensors or extra state: load it with strict=False into a model that has them")
     return 0

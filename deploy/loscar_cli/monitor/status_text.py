@@ -17,12 +17,12 @@ MISSED_HEARTBEATS_UNTIL_SILENT = 3
 
 DEPARTURE_REASONS: dict[str, str] = {
     LeaveReason.FINISHED: "the run has finished",
-    LeaveReason.LEFT: "it left",
+    LeaveReason.LEFT: "its user or its script stopped it",
     LeaveReason.SUPERSEDED: "a newer process resumed from its checkpoint",
     LeaveReason.LEASE_EXPIRED: "it sent no message within the worker timeout",
     LeaveReason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
     LeaveReason.REJECTED: "it violated the protocol",
-    LeaveReason.DIVERGED: "its replica differed from the server's twice in a row",
+    LeaveReason.DIVERGED: "its copy of the global model differed from the server's twice in a row",
     LeaveReason.FAILED: "it reported an error",
     LeaveReason.SERVER_STOPPED: "the server is shutting down",
     LeaveReason.STEPPED_DOWN: "the run continues on another server: this server stepped down",

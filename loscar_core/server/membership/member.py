@@ -109,7 +109,8 @@ class CallerIdentity:
     may_stop: bool = True
 
     def __str__(self) -> str:
-        prefix = f"join URL {self.join_url_name}, " if self.join_url_name else ""
+        is_invited = self.join_url_name and not self.join_url_name.isdigit()  # The server numbers its own URLs.
+        prefix = f"join URL {self.join_url_name}, " if is_invited else ""
         return f"{prefix}address {self.address}"
 
 

@@ -284,11 +284,11 @@ class MemberTable:
             raise RejectedError(f"the server is full: {self._limits.max_workers} members")
         if hello.slot is not None:
             if not 0 <= hello.slot < self._limits.max_workers:
-                raise ConfigError(f"slot {hello.slot} is outside 0..{self._limits.max_workers - 1}")
+                raise ConfigError(f"--slot {hello.slot} is outside 0..{self._limits.max_workers - 1}")
             self.slots.expire_reservations(now)
             holder = self.slots.other_worker_in_slot(hello.slot, hello.name)
             if holder is not None and insists_on_slot:
-                raise RejectedError(f"slot {hello.slot} belongs to {holder!r}")
+                raise RejectedError(f"--slot {hello.slot} belongs to {holder!r}")
         return hello
 
     def add(self, peer: int, hello: Hello, now: float, caller: CallerIdentity = CallerIdentity()) -> Member:

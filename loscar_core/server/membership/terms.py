@@ -60,13 +60,13 @@ class TermTracker:
         """
         position = hello.position
         if position.term > self.current:
-            return f"{hello.name} holds {position}; this server is in term {self.current}"
+            return f"{hello.name} holds round {position.round} from a newer server"
         if hello.term > self.current and no_workers:
             # Another server has opened a term, perhaps without closing a round in it.
-            return f"{hello.name} knows of term {hello.term}; this server is in term {self.current}"
+            return f"{hello.name} has been connected to a newer server"
         if state is not None and position.term == self.current and position.round > state.position.round:
             # Another process has used the same term number, since no worker can be ahead of its server.
-            return f"{hello.name} holds {position} of another server; this server is at {state.position}"
+            return f"{hello.name} holds round {position.round} of another server; this one is at {state.position.round}"
         return None
 
     def confirm_later_term(self, hello: Hello, state: GlobalModelReplica | None, now: float) -> bool:

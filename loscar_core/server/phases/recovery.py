@@ -201,14 +201,15 @@ class Recovery(PhaseHandler):
             return None
         if choice is not None and (saved is None or not saved.replica.descends_from(choice.position, choice.digest)):
             majority = "" if choice.has_majority else ", which is not a majority"
-            self.server.log(f"recovering {choice.position}, confirmed by {choice.confirmations} workers{majority}")
+            text = f"recovering round {choice.position.round}, confirmed by {choice.confirmations} workers{majority}"
+            self.server.log(text)
             self._request_snapshot(self.members.by_peer[choice.peer], SnapshotKind.REPLICA)
             return None
         # If no worker reports a replica, use the checkpoint once all workers have joined.
         all_joined = not self._holders() and (num_workers >= min_workers if min_workers is not None else joins_ended)
         if saved is None or (choice is None and not (num_workers and (all_joined or timed_out))):
             return None
-        self.server.log(f"resuming from the checkpoint at {saved.replica.position}")
+        self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
         self._report_unused_initial_model()
         return self._run_from(saved)
 

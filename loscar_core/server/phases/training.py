@@ -361,7 +361,7 @@ class Training(PhaseHandler):
                 "switching it to asynchronous updates"
             )
         elif member.should_warn_once(OneTimeWarning.DELAYS_ROUNDS):
-            obstacle = obstacle or "the server has no disk space for its replica (TMPDIR selects the disk)"
+            obstacle = obstacle or "the server has no disk space for a copy of its model (TMPDIR selects the disk)"
             self.server.log(
                 f"worker {member.name} delays every round, and cannot be switched to asynchronous updates: {obstacle}"
             )

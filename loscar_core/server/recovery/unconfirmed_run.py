@@ -84,7 +84,7 @@ class UnconfirmedRun:
         num_supporters = 0 if self._started_here else sum(member.hello.has_model_state for member in workers)
         num_supporters = num_supporters or len(workers)
         if len(self._conflicts) < num_supporters:
-            raise RejectedError(f"{hello.name} holds a replica that conflicts with that of {num_supporters} workers")
+            raise RejectedError(f"{hello.name} holds a model that conflicts with that of {num_supporters} workers")
         self._conflicts.clear()
 
     def discarded_run_states(self, state: GlobalModelReplica) -> frozenset[StateId]:

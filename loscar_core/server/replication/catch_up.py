@@ -204,7 +204,7 @@ class CatchUpSender:
             )
         known = state.digest_at_position(hello.position)
         if known is not None and known != hello.digest:
-            notice = LogLine(f"worker {member.name}: its replica differs at {hello.position}; sending a full snapshot")
+            notice = _report_differing_copy(member, hello.position.round)
             return [notice, *self._catch_up(member, now, hello.term_history, None)]
         digests = {entry.position: entry.digest for entry in hello.recent_rounds} | {hello.position: hello.digest}
         return self._catch_up(
@@ -218,7 +218,7 @@ class CatchUpSender:
             return []
         effects = self._catch_up(member, now, TermHistory(), None)
         member.replication.resync_sent = True
-        return [LogLine(f"{member.name}: its replica diverged at round {round_}"), *effects]
+        return [_report_differing_copy(member, round_), *effects]
 
     def on_outbox_empty(self, member: Member, now: float) -> list[ServerEffect]:
         """Refill a worker's empty send queue with the next model chunks, or with what it missed while it was paused."""
@@ -392,3 +392,7 @@ class CatchUpSender:
                     member.is_contributing = False  # It is too far behind to contribute to the next round (R11).
                 else:
                     member.pause_streaming(state, self._sizes.min_snapshot_chunk_size)
+
+
+def _report_differing_copy(member: Member, round_: int) -> LogLine:
+    return LogLine(f"worker {member.name}: its copy of the global model differs at round {round_}; sending it again")

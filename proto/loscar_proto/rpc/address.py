@@ -9,7 +9,7 @@ import re
 import socket
 from pathlib import Path
 
-from loscar_core.errors import ConfigError, PortInUseError
+from loscar_core.errors import ConfigError, ConnectError, JoinUrlError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_proto.rpc.join_url import (
     SCHEME,
@@ -155,6 +155,31 @@ def make_listen_error(option: str, host: str, port: int, error: OSError) -> Port
         case errno.EACCES:
             return listen_error.with_hint("ports below 1024 require privileges: choose a higher port")
     return listen_error
+
+
+def explain_unreachable(error: LoscarError, target: str) -> LoscarError:
+    """Return `error`, with a hint on the kind of address if `target`, HOST:PORT or a `JoinUrl`, has not answered."""
+    if isinstance(target, JoinUrl) and target.is_local and isinstance(error, ConnectError | JoinUrlError):
+        return error.with_hint(
+            f"this address is from the file {JoinUrlIssuer.LOCAL_URL_FILE}, which works only on the server's machine "
+            "while the server runs. Start the server again, or pass the join URL or address of another run"
+        )
+    if error.hint != ConnectError.hint:  # A more specific cause is known.
+        return error
+    hosts = [parse_address(address, "server")[0] for address in target.split(",")]
+    if all(map(is_loopback, hosts)):
+        prefix = "" if isinstance(target, JoinUrl) else "no join URL was given, and "
+        return error.with_hint(
+            f"{prefix}{target} is this machine: check that the server runs here. If it runs on another machine, pass "
+            "its join URL, which `loscar launch` prints there, or set LOSCAR_JOIN"
+        )
+    if all(is_private(host) or is_loopback(host) for host in hosts):
+        return error.with_hint(
+            f"check that the server runs and that no firewall blocks it. {target} is a private address, so from "
+            "another network, add --nat on the server's machine and use the new join URL, or see "
+            "docs/guides/networking.md"
+        )
+    return error
 
 
 def is_private(host: str) -> bool:

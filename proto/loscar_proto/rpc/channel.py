@@ -16,7 +16,7 @@ import grpc
 from loscar_core.errors import ConnectError, JoinUrlError
 from loscar_proto.nat.address import DIRECT, RELAYED, IrohAddress
 from loscar_proto.nat.client import describe_tunnel, open_forwarder
-from loscar_proto.rpc.address import parse_address
+from loscar_proto.rpc.address import explain_unreachable, parse_address
 from loscar_proto.rpc.auth import (
     ClientSecurity,
     ServerSecurity,
@@ -131,7 +131,10 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
     if not isinstance(target, JoinUrl):
         options = _client_options(target, has_heartbeats=has_heartbeats)
         return _open_channel(target, security, options), call_metadata(security)
-    address, certificate = await _find_server(target)
+    try:
+        address, certificate = await _find_server(target)
+    except (ConnectError, JoinUrlError) as error:
+        raise explain_unreachable(error, target) from None
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
     options = [
         *_client_options(address, has_heartbeats=has_heartbeats),

@@ -14,6 +14,7 @@ from urllib.parse import unquote
 import grpc
 
 from loscar_core.errors import AuthenticationError, ConnectError, LoscarError, ProxyError, all_errors
+from loscar_proto.rpc.address import explain_unreachable
 from loscar_proto.rpc.http_proxy import find_proxy
 
 _ERROR_CLASSES = {cls.__name__: cls for cls in all_errors()}
@@ -145,7 +146,9 @@ def from_status(code: grpc.StatusCode, details: str | None, target: str | None =
         return error.with_hint(_UPSTREAM_DOWN[1])
     error = ConnectError(_explain_connect_failure(details))
     may_require_tls = CONNECTION_CLOSED_MESSAGE in str(error) or NOT_GRPC_MESSAGE in str(error)
-    return error.with_hint(TLS_HINT) if may_require_tls else error
+    if may_require_tls:
+        return error.with_hint(TLS_HINT)
+    return error if target is None else explain_unreachable(error, target)
 
 
 def from_rpc_error(rpc_error: grpc.aio.AioRpcError, target: str | None = None) -> LoscarError:

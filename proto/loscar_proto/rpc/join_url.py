@@ -61,6 +61,11 @@ class JoinUrl(str):
     token: str
     iroh: IrohAddress | None
 
+    @property
+    def is_local(self) -> bool:
+        """Whether this is the URL that a server writes for its own machine."""
+        return self.token.startswith(f"{_LOCAL_NAME}.")
+
     @classmethod
     def parse(cls, text: str) -> JoinUrl:
         """Parse a join URL. Raises `ConfigError` if it is incomplete or malformed."""
@@ -226,7 +231,8 @@ class JoinUrlIssuer:
 
 def revoked_error(name: str) -> JoinUrlRevokedError:
     """Return the error for a call or stream whose join URL has been revoked."""
-    return JoinUrlRevokedError(f"join URL {name} has been revoked")
+    subject = "this join URL" if name.isdigit() else f"join URL {name}"
+    return JoinUrlRevokedError(f"{subject} has been revoked")
 
 
 def _check_name(name: str) -> str:

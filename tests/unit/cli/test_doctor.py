@@ -115,7 +115,7 @@ def test_server_check_reports_status_or_cause_of_failure(
     server_flags = [server.address, "--tls-ca", good / "ca.pem"]
     finding = run_check("server", *server_flags, *token_flags("right"))
     assert finding["state"] == "ok"
-    assert f"run {server.run_id[:8]}, waiting, round 0, 0 members" in finding["text"]
+    assert f"run {server.run_id[:8]}, waiting, round 0, 0 workers" in finding["text"]
     for flags, code, message in (
         ([*server_flags, *token_flags("wrong")], 11, "wrong token"),
         (server_flags, 11, "requires a token"),

@@ -129,3 +129,4 @@ def test_connection_error_points_out_a_private_address(target: str, is_private: 
     with pytest.raises(ConnectError) as raised:
         retry.on_failure(ConnectError("no reply in time"), target)
     assert ("is a private address" in raised.value.hint) == is_private
+    assert ("--nat" in raised.value.hint) == is_private

@@ -65,15 +65,15 @@ def test_every_log_line_names_run_and_worker(processes: Processes) -> None:
     assert {line["worker"] for line in worker_records} == {"w0"}
     assert {line["role"] for line in worker_records} == {"worker"}
     messages = [line["message"] for line in worker_records]
-    assert "w0 joined run logged at slot 0" in messages
+    assert "w0 joined run logged" in messages
     assert "leaving after this step; once more to stop at once" in messages, "logged by the signal handler"
-    joined = messages.index("w0 joined run logged at slot 0")
+    joined = messages.index("w0 joined run logged")
     assert {(line["run"], line["run_id"]) for line in worker_records[joined:]} == {("logged", server.run_id)}
     server_records = log_records(server)
     assert {line["role"] for line in server_records} == {"server"}
     assert {line["worker"] for line in server_records} == {None}
     assert {(line["run"], line["run_id"]) for line in server_records} == {("logged", server.run_id)}
-    assert "w0 joined at slot 0 (address 127.0.0.1)" in [line["message"] for line in server_records]
+    assert "w0 joined (address 127.0.0.1)" in [line["message"] for line in server_records]
     assert {"debug", "info"} <= {line["level"] for line in server_records}
 
 
@@ -98,7 +98,8 @@ def test_last_log_line_is_the_fatal_error(processes: Processes) -> None:
     last = log_records(worker)[-1]
     assert last["level"] == "error"
     assert last["message"].startswith("no server at 127.0.0.1:1 within 0.3 s: ")
-    assert (last["hint"], last["exit_code"]) == (ConnectError.hint, ConnectError.exit_code)
+    assert last["hint"].startswith("no join URL was given")
+    assert last["exit_code"] == ConnectError.exit_code
     assert (last["worker"], last["run_id"]) == ("alone", run_id)
     wrong = processes.loscar("server", "--density", "0", "--log-format", "json")
     assert wrong.wait() == 3
@@ -148,7 +149,7 @@ def test_text_format_prints_error_and_hint(processes: Processes) -> None:
     first, error, hint = worker.err.splitlines()
     assert " no server at 127.0.0.1:1 yet (" in first
     assert error.startswith("loscar: no server at ")
-    assert hint == f"  {ConnectError.hint}"
+    assert hint.startswith("  no join URL was given")
 
 
 def test_warnings_and_uncaught_exceptions_are_logged_as_json(processes: Processes) -> None:

@@ -188,7 +188,7 @@ def test_pipe_gets_new_events_and_periodic_progress_lines(monkeypatch: pytest.Mo
         "the run is running",
         "progress: 0 ms elapsed, 0% done, 20 s left, 1 worker, round 0",
         "w1 joined",
-        f"w1 left: stream-closed, {DEPARTURE_REASONS[LeaveReason.STREAM_CLOSED]}",
+        f"w1 left: {DEPARTURE_REASONS[LeaveReason.STREAM_CLOSED]}",
         "progress: 5 s elapsed, 25% done, 15 s left, 1 worker, round 5",
         "the run is finished",
         "progress: 7 s elapsed, 100% done, round 7",
@@ -267,8 +267,8 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
     with Terminal("status", server.address, "--watch", "--verbose", columns=160, lines=50) as terminal:
         terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")
         workers[1].signal(signal.SIGKILL)
-        terminal.read_until(r"w1 left: stream-closed, the connection broke")
-        plain.wait_for_output("w1 left: stream-closed, the connection broke")
+        terminal.read_until(r"w1 left: the connection broke")
+        plain.wait_for_output("w1 left: the connection broke")
         wait_until(lambda: len(status_of(server.address).members) == 1, "the server has noticed the crash")
         asyncio.run(_stop(server.address))
         terminal.read_until(r"finished: enough")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from typing import Any
 
@@ -106,7 +107,7 @@ def test_existing_server_can_be_measured(processes: Processes) -> None:
     assert result_of(status)["bytes_in"] > 1000 * result["contributions"], "zeros must be sent at full size"
     assert result["rounds"] == 10
     assert result["server_cpu_ms_per_contribution"] is None
-    wait_until(lambda: "load-" in server.err and "left: finished" in server.err, "the workers leave cleanly")
+    wait_until(lambda: re.search(r"load-\S+ left(?!:)", server.err), "the workers leave cleanly")
     server.end_run()
     assert server.wait() == 0
 

@@ -705,7 +705,7 @@ def test_killed_server_resumes_from_newest_intact_checkpoint(processes: Processe
         *FLAGS, *saving, "--resume", "--recovery-timeout", "1s"
     )  # The end of the run waits for the first worker until the recovery timeout.
     assert f"checkpoint {newest} is damaged" in again.err
-    assert f"resuming run {first.run_id} from its checkpoint at {expected.replica.position}" in again.err
+    assert f"resuming run {first.run_id} from its checkpoint at round {expected.replica.position.round}" in again.err
     assert again.run_id == first.run_id
     other = SteppedWorker(again.address, "another")
     assert other.vector().tobytes() == expected.replica.vector.tobytes()
@@ -831,7 +831,7 @@ def test_run_is_recovered_from_workers_if_no_checkpoint_is_intact(processes: Pro
     again = processes.server(*FLAGS, *saving, "--resume", "--run-name", "mine", listen=listen)
     worker.train_until(lambda: worker.session.status.reconnects == 1, "the worker has reconnected")
     worker.train_until(lambda: status_of(again.address).round > worker_round, "the run resumes from the worker's round")
-    assert "recovering 1:" in again.err or "recovering 2:" in again.err
+    assert "recovering round " in again.err
     assert worker.session.status.contributions["deferred"] == 0
     worker.session.close()
 

@@ -295,7 +295,7 @@ class ScriptLoop(Loop):
         return cannot_split_error(
             f"it continues to train after the run has ended at step {self._num_steps}, where the script left its loop "
             "or saved its model for the expected last time",
-            "give the server --steps with the number of steps of all its loops; with --resume, that extends the run",
+            "give the run --steps with the steps of all its loops; with `loscar server --resume`, that extends it",
         )
 
     def on_script_end(self) -> None:
@@ -312,7 +312,7 @@ class ScriptLoop(Loop):
         elif self._num_steps < (splitter.expected_steps or 0) and not self._session.finished:
             log.warning(
                 "the script took %d steps, not %d, so it used its model before the run's final round; use the run's "
-                "final model, and next time --split-work without --steps",
+                "final model, and next time omit --steps (`loscar server` then needs --split-work)",
                 self._num_steps,
                 splitter.expected_steps,
             )

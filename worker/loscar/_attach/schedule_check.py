@@ -53,8 +53,8 @@ class ScheduleCutOffCheck:
         if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
             log.warning(
                 "the run ended before the script's schedule did, at a learning rate of %.3g (%.0f%% of its highest "
-                "value), so the model was not annealed. To complete the schedule, give the server --split-work and no "
-                "limit",
+                "value), so the model was not annealed. To complete the schedule, set no limit and split the work, "
+                "as `loscar launch` and `loscar server --split-work` do",
                 rate,
                 100 * rate / self._highest_rate,
             )

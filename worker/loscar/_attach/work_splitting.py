@@ -27,7 +27,7 @@ from loscar_core.data.micro_batches import (
     StepFingerprint,
 )
 from loscar_core.data.sample_ranges import total_length
-from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
 from loscar_core.units import ceil_div
 
 log = logging.getLogger("loscar.worker")
@@ -54,7 +54,7 @@ EFFICIENCY_CHECK_PASSES = 20
 def cannot_split_error(reason: str, remedy: str = ASK_REMEDY) -> LoscarError:
     """Return the error for a script whose work cannot be split correctly."""
     return ConfigError(f"cannot split the work of this script: {reason}").with_hint(
-        f"{remedy}, or start the server without --steps and --split-work (docs/guides/split-work.md)"
+        f"{remedy}, or {NO_SPLIT_REMEDY} (docs/guides/split-work.md)"
     )
 
 

@@ -226,7 +226,7 @@ def run_worker(
             metrics.session = session
         if on_join is not None:
             on_join(session)
-        log.info("%s joined run %s at slot %d", session.name, session.status.run_name, session.slot)
+        log.info("%s joined run %s", session.name, session.status.run_name)
         checkpointer = WorkerCheckpointer(
             options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, audit_log
         )
@@ -378,7 +378,7 @@ def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: d
     state = None if saved is None else saved["batches"]
     if state is not None and state["slot"] != slot:
         log.warning(
-            "slot %d belongs to another worker now: starting the data of slot %d from the beginning",
+            "partition %d belongs to another worker now: starting partition %d from the beginning",
             state["slot"],
             slot,
         )

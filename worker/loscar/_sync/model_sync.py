@@ -338,7 +338,8 @@ class ModelSync:
         model = self._flat_model
         if isinstance(update, CatchUpUpdate) and update.long_absence:
             beta = project_local_progress_after_catch_up(model, prepared)
-            log.info("%s is back after a long absence (projection beta %.3f)", self.communicator.status.name, beta)
+            log.info("%s is back after a long absence and has caught up", self.communicator.status.name)
+            log.debug("the projection of the unsent progress has beta %.3f", beta)
             return
         if isinstance(update, CatchUpUpdate | CorrectionUpdate) and self.communicator.method.ignores_catch_up:
             return

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from loscar_core.errors import ConnectError, LoscarError, ProxyError, RejectedError, ServerLostError
-from loscar_proto.rpc.address import is_private, parse_address
+from loscar_proto.rpc.address import explain_unreachable
 from loscar_proto.rpc.stream_cuts import CutHistory, StreamCut
 
 log = logging.getLogger("loscar.worker")
@@ -180,19 +180,13 @@ class RetryPolicy:
     def _on_never_connected(self, cause: LoscarError, target: str) -> None:
         """Log the first failure of a worker that no server has accepted yet, and raise an error at the timeout."""
         timeout_s = self._connect_timeout_s
+        hint = explain_unreachable(cause, target).hint
         was_rejected = isinstance(cause, RejectedError)
         if self.remaining_s <= 0:
             if was_rejected:
                 raise cause
-            error = ConnectError(f"no server at {target} within {timeout_s:g} s: {cause}")
-            is_private_target = all(is_private(parse_address(text, "server")[0]) for text in target.split(","))
-            if is_private_target and cause.hint == ConnectError.hint:
-                raise error.with_hint(
-                    f"check that the server runs; {target} is a private address, so from another network you "
-                    "need a VPN, or a server that was started with --advertise PUBLIC_HOST"
-                )
-            raise error.with_hint(cause.hint)
+            raise ConnectError(f"no server at {target} within {timeout_s:g} s: {cause}").with_hint(hint)
         if self._logged_error is None:
             problem = "not accepted by the server at" if was_rejected else "no server at"
-            log.warning("%s %s yet (%s): trying for %g s", problem, target, cause, timeout_s)
+            log.warning("%s %s yet (%s): trying for %g s; %s", problem, target, cause, timeout_s, hint)
         self._logged_error = type(cause)

@@ -161,7 +161,7 @@ class StatusHistory:
             sum(status.departure_counts.values()) - sum(previous.departure_counts.values()), len(status.departures)
         )
         for departure in status.departures[len(status.departures) - num_new :]:
-            text = f"{departure.name} left: {departure.reason}, {describe_departure(departure)}"
+            text = f"{departure.name} left: {describe_departure(departure)}"
             expected = departure.reason in (LeaveReason.FINISHED, LeaveReason.LEFT)
             self._add_event(departure.ago_s, "left", departure.name, text, reason=departure.reason, expected=expected)
         present = {member.name: member.stream for member in status.members[:MAX_MEMBERS]}
