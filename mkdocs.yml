@@ -109,11 +109,12 @@ nav:
       - Python API: reference/api.md
       - Command line:
           - reference/cli/index.md
-          - loscar server: reference/cli/server.md
+          - loscar launch: reference/cli/launch.md
           - loscar join: reference/cli/join.md
           - loscar status: reference/cli/status.md
           - loscar fetch: reference/cli/fetch.md
           - loscar stop: reference/cli/stop.md
+          - loscar server: reference/cli/server.md
           - loscar plan: reference/cli/plan.md
           - loscar doctor: reference/cli/doctor.md
           - loscar invite: reference/cli/invite.md

@@ -22,11 +22,10 @@ _MAIN_HELP = """\
 
 usage: loscar COMMAND [OPTIONS]
 
-{commands}
+  first machine:   loscar launch -- python train.py
+  other machines:  loscar join loscar://... -- python train.py
 
-example:
-  loscar server --listen 0.0.0.0:50051 --min-workers 2 --duration 1h
-  loscar join loscar://... -- python train.py
+{commands}
 
 See also `loscar COMMAND --help`, --version and --print-completion SHELL.
 """

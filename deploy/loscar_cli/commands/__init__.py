@@ -31,27 +31,10 @@ class Command(NamedTuple):
 COMMAND_GROUPS = {
     "training": {
         "launch": Command(
-            "start training on this machine, and print the command for the others",
+            "start training here, and print the command for other machines",
             main_options=("--nat", "--advertise", "--workers", "--no-split-work", "--run-name", "--report-to"),
             examples=("loscar launch -- python train.py --epochs 3",),
             arguments="[OPTIONS] -- COMMAND",
-        ),
-        "server": Command(
-            "start the parameter server and print a join URL",
-            main_options=(
-                "--listen",
-                "--advertise",
-                "--min-workers",
-                "--split-work",
-                "--steps",
-                "--duration",
-                "--checkpoint-dir",
-                "--resume",
-                "--run-name",
-                "--max-bandwidth",
-                "--dashboard",
-            ),
-            examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --split-work",),
         ),
         "join": Command(
             "add this machine to a run",
@@ -82,6 +65,23 @@ COMMAND_GROUPS = {
         ),
     },
     "setup": {
+        "server": Command(
+            "run only the parameter server, for deployments",
+            main_options=(
+                "--listen",
+                "--advertise",
+                "--min-workers",
+                "--split-work",
+                "--steps",
+                "--duration",
+                "--checkpoint-dir",
+                "--resume",
+                "--run-name",
+                "--max-bandwidth",
+                "--dashboard",
+            ),
+            examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --split-work",),
+        ),
         "plan": Command(
             "estimate speedup, bandwidth and memory",
             main_options=("--params", "--step-time", "--workers", "--slowdown", "--link"),

@@ -60,8 +60,8 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_installed_versions_are_listed_and_ok(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert [line.split()[1].rstrip(":") for line in lines] == ["loscar", "packages", "torch"]
-    assert all(line.startswith("ok       ") for line in lines)
+    assert [line.split()[1].rstrip(":") for line in lines] == ["loscar", "packages", "torch", "server"]
+    assert all(line.startswith("ok       ") for line in lines[:3])
     assert f"grpcio {metadata.version('grpcio')}" in lines[1]
 
 

@@ -70,7 +70,7 @@ def test_fetch_downloads_model_from_running_server(processes: Processes, tmp_pat
 
     process = fetch(processes, server.address, *token_flags("t"), "--output", str(tmp_path / "text"))
     assert process.out.startswith(f"{tmp_path / 'text'}: ")
-    assert f"of run {server.run_id[:8]} at 1:" in process.out
+    assert f"of run {server.run_id[:8]} (running)" in process.out
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import pty
+import re
 import shlex
 import subprocess
 import sys
@@ -43,7 +44,7 @@ def assert_fits_one_screen(text: str) -> None:
 def test_main_help_groups_the_commands_and_is_the_default(capsys: Capture) -> None:
     text = help_text(capsys, "--help")
     assert_fits_one_screen(text)
-    assert "training:\n  server " in text
+    assert re.findall(r"^  (\w+)  ", text, re.MULTILINE)[:2] == ["launch", "join"]
     assert all(f"\n  {name} " in text for name in COMMANDS)
     assert help_text(capsys) == text
 
