@@ -39,7 +39,7 @@ SPECIFIC_HINTS = {
     "connect to a name that is in the certificate of the server, or of the proxy that terminates TLS",
     "check the port: a proxy usually serves TLS on port 443",
     "give an address of this machine, or 0.0.0.0 for all interfaces",
-    "choose another directory with --checkpoint-dir",
+    "choose another directory for the run's files",
 }
 """Hints that differ from the default hint of their error class."""
 

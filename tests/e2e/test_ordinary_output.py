@@ -88,7 +88,9 @@ def test_run_with_failures_prints_no_internal_terms(processes: Processes, tmp_pa
     output += first_server.err + second_server.err
     assert [line for line in output.splitlines() if INTERNAL_TERMS.search(line)] == []
     assert "were replaced" not in output, "a late worker is expected to load the run's weights"
-    assert "--run-name" not in first_server.err, "the same command resumes the run"
+    after_pause = first_server.err.partition("pausing the run")[2]
+    assert after_pause.endswith("to continue, repeat the command\n")
+    assert "micro-batches" not in after_pause, "the workers keep their micro-batches for the next server"
 
 
 @pytest.mark.parametrize("command", ["doctor", "status", "join --connect-timeout 0s --task tiny_task:Tiny"])
@@ -112,7 +114,7 @@ def test_url_files_serve_other_machines_and_this_directory(processes: Processes,
     assert processes.loscar("status", cwd=tmp_path).wait() == 0
 
     revoked = (directory / "join-url").read_text(encoding="utf-8")
-    assert processes.loscar("invite", str(directory), "--revoke", "1").wait() == 0
+    assert processes.loscar("invite", "--revoke", "1", cwd=tmp_path).wait() == 0
     assert (directory / "join-url").read_text(encoding="utf-8") != revoked
 
     kill_tree(server.popen)

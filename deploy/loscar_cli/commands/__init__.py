@@ -97,7 +97,7 @@ COMMAND_GROUPS = {
         "invite": Command(
             "create or revoke join URLs",
             main_options=("--name", "--expires", "--allow-stop", "--revoke"),
-            examples=("loscar invite checkpoints --name anna --expires 7d",),
+            examples=("loscar invite --name anna --expires 7d",),
             arguments="[DIR] [OPTIONS]",
         ),
     },

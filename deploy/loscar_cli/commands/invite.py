@@ -20,7 +20,9 @@ SERVER_START_TIMEOUT_S = 30.0
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = f"the server's --credentials-dir or --checkpoint-dir (default: the state directory for port {DEFAULT_PORT})"
+    text = (
+        "directory with the server's certificate (default: .loscar if it exists, else that of a server on port 50051)"
+    )
     parser.add_argument("directory", metavar="DIR", nargs="?", type=Path, help=text)
     parser.add_argument("--name", help="name by which the URL can be revoked (default: print the server's own URL)")
     text = "reject new connections with the URL after this time; open ones continue (default: never)"
@@ -34,12 +36,13 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     from loscar_cli.tls.join_urls import default_state_dir, format_join_help, load_join_url_issuer
+    from loscar_proto.rpc.address import LAUNCH_DIR
 
     expires = 0
     if args.expires is not None:
         require_plausible_clock("the join URL")
         expires = int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
-    directory = args.directory or default_state_dir(DEFAULT_PORT)
+    directory = args.directory or (LAUNCH_DIR if LAUNCH_DIR.is_dir() else default_state_dir(DEFAULT_PORT))
     _wait_for_server(directory)
     issuer = load_join_url_issuer(directory)
     if args.revoke is not None:
@@ -72,5 +75,5 @@ def _wait_for_server(directory: Path) -> None:
             deadline = time.monotonic() + SERVER_START_TIMEOUT_S
         if time.monotonic() > deadline:
             error = ConfigError(f"no server has issued join URLs in {directory}")
-            raise error.with_hint("pass the server's --checkpoint-dir")
+            raise error.with_hint("pass the --output of `loscar launch`, or the --checkpoint-dir of `loscar server`")
         time.sleep(0.1)

@@ -76,7 +76,7 @@ def load_join_url_issuer(directory: Path, *, make: bool = False) -> JoinUrlIssue
         reason = getattr(error, "strerror", None) or "not a server's certificate and key"
         config_error = ConfigError(f"{identity}: {reason}")
         raise (
-            config_error.with_hint("choose another directory with --checkpoint-dir") if make else config_error
+            config_error.with_hint("choose another directory for the run's files") if make else config_error
         ) from None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from argparse import ArgumentParser, Namespace
 from itertools import groupby
@@ -70,7 +71,11 @@ def run(args: Namespace) -> int:
 
     parse_address(args.server, "--server")
     command_options = CommandOptions(args.server, args.task, args.step_time, args.link, args.slowdown)
-    plan = estimate_run(read_scenario(args))
+    logging.disable(logging.WARNING)  # The simulated workers' messages are not about a run of the user.
+    try:
+        plan = estimate_run(read_scenario(args))
+    finally:
+        logging.disable(logging.NOTSET)
     if args.json:
         print_json(plan_to_json(plan, command_options))
     else:

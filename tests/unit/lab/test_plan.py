@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from paths import ROOT
+from processes import Processes
 
 from benchmarks import figures
 from benchmarks.speedup import speedup
@@ -349,6 +350,18 @@ def test_plan_with_unequal_links_fits_each_link(slowdown: str, capsys: pytest.Ca
     assert 0.5 < remote / (10e6 / 8 * 86_400) <= 1
     assert slow < fast / 2, "a worker sends values only if it has taken a step since its last contribution"
     assert plan["server_bytes_in_per_day"] == pytest.approx(fast + remote + slow)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mbit", [10, 20])
+def test_plan_with_a_slow_worker_fits_the_link_and_logs_nothing(processes: Processes, mbit: int) -> None:
+    fleet = ["--workers", "2", "--slowdown", "1,3", "--link", f"{mbit}mbit"]
+    command = processes.loscar("plan", "--params", "20e6", "--step-time", "1s", *fleet, "--json")
+    assert command.wait() == 0
+    plan = json.loads(command.out)
+    assert max(plan["worker_bytes_down_per_day"]) <= mbit * 1e6 / 8 * 86_400
+    assert min(plan["worker_bytes_up_per_day"]) > 1e9, "the slow worker contributes"
+    assert command.err == ""
 
 
 @pytest.mark.slow

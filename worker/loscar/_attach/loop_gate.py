@@ -90,7 +90,7 @@ class LoopGate:
         if session.finished:
             log.info(
                 "the run has finished, so the script's remaining training steps are skipped; "
-                "--exit-on-finish would end the script now, without its own evaluation and saving"
+                "`loscar join --exit-on-finish` would end the script now, without its own evaluation and saving"
             )
         elif self._is_in_backward:
             raise cannot_split_error(*STEP_IN_BACKWARD)

@@ -66,6 +66,8 @@ class WaitLogger:
             details.append(f"{connection.download_progress:.0%} received")
         if status.pending_workers:
             details.append(f"{pending_label}: {status.pending_workers}")
-        if stats.draining and not in_final_round and stats.progress is None:
-            details.append("`loscar stop` ends it now")  # Without a limit, workers that train a task never finish.
+        # Without a limit, workers that train a task never finish. Split work does, and stopping would drop its rest.
+        is_open_ended = stats.progress is None and not self._servers.status.splits_work
+        if stats.draining and not in_final_round and is_open_ended:
+            details.append("`loscar stop` ends it now")
         return f"{event} ({', '.join(details)})" if details else event
