@@ -313,7 +313,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
         )
         words = result.stdout.split("\0")[:-1]
         args = build_parser().parse_args(words)
-        assert words[0] == container["name"]
+        assert words[0] == ("server" if container["name"] == "server" else "join")
         assert args.token_file == Path("/etc/loscar/token")
         if words[0] == "server":
             options.read_run_config(args)

@@ -144,7 +144,7 @@ def test_command_lines_are_accepted(stack: dict[str, Any], tmp_path: Path) -> No
         )
         words = result.stdout.split("\0")[:-1]
         args = build_parser().parse_args(words)
-        assert words[0] == name.partition("-")[0]
+        assert words[0] == ("server" if name == "server" else "join")
         assert args.token_file == Path("/run/secrets/token")
         if words[0] == "server":
             options.read_run_config(args)
