@@ -56,7 +56,7 @@ needs.slow := $(VENV)/dev.stamp $(PROTO_VENV)/stamp
 suite.slow = $(PYTEST) -m "slow and not long" $(ARGS)
 
 needs.integrations := $(VENV)/dev.stamp
-suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py saving.py ranks.py shared_outputs.py) $(ARGS)
+suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py reported_losses.py saving.py ranks.py shared_outputs.py) $(ARGS)
 
 needs.deployment := $(VENV)/test.stamp
 suite.deployment = $(BIN)/python -m pytest tests/deployment/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)

@@ -144,10 +144,14 @@ class MicroBatchScheduler:
         self._recent: deque[tuple[bytes, int]] = deque(maxlen=SHARE_WINDOW)  # The worker and size of each assignment.
 
     @property
-    def progress(self) -> float | None:
-        """Completed fraction of the script's steps, or None if their number is unknown."""
-        total_steps = 0 if self._last_report is None else self._last_report.total_steps
-        return min(1.0, self.ledger.end / (total_steps * TICKS_PER_STEP)) if total_steps else None
+    def total_steps(self) -> int:
+        """The number of steps that the script is known to take, or 0."""
+        return 0 if self._last_report is None else self._last_report.total_steps
+
+    @property
+    def trained_steps(self) -> float:
+        """The script's steps that have been trained, without repetitions."""
+        return (total_length(self.ledger.done) - self.ledger.lost_ticks) / TICKS_PER_STEP
 
     @property
     def counts(self) -> MicroBatchCounts:

@@ -9,7 +9,59 @@ from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
+from loscar_core.protocol.messages import Validation, WorkReport
 from loscar_core.protocol.model_layout import Layout
+
+MAX_BATCHES = 1 << 62
+MAX_ALONE_S = 1e9
+"""Bounds of a worker's totals, so that false reports cannot make a checkpoint invalid."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerAccount:
+    """The work of all processes that have had one worker name.
+
+    Attributes:
+        current: The work of the process `incarnation`.
+        earlier: The work of the processes before it.
+        loss: Moving average of the training loss, or None if it is unknown or not finite.
+        joined_s, advanced_s: Run times at which the first and the latest batch were reported.
+    """
+
+    name: str
+    incarnation: bytes = b""
+    current: WorkReport = WorkReport()
+    earlier: WorkReport = WorkReport()
+    loss: float | None = None
+    joined_s: float = 0.0
+    advanced_s: float = 0.0
+
+    @property
+    def total(self) -> WorkReport:
+        """The work of all processes. One that has not measured its speed yet is assumed to be as fast as the others."""
+        parts = self.current, self.earlier
+        batches = min(MAX_BATCHES, sum(part.batches for part in parts))
+        timed_batches = sum(part.batches for part in parts if part.alone_s)
+        alone_s = sum(part.alone_s for part in parts) * batches / max(1, timed_batches)
+        return WorkReport(batches, sum(part.amount for part in parts), min(alone_s, MAX_ALONE_S))
+
+
+@dataclass(frozen=True, slots=True)
+class RunAccount:
+    """What a run's status shows of its past.
+
+    Attributes:
+        warnings: The latest warnings, oldest first.
+        validation, script, total_steps: What the workers have sent in these fields of `WorkReport`.
+        outage_s: Seconds that workers have spent in the run while its clock stood still, as without a server.
+    """
+
+    workers: tuple[WorkerAccount, ...] = ()
+    warnings: tuple[str, ...] = ()
+    validation: Validation | None = None
+    script: str = ""
+    total_steps: int = 0
+    outage_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +81,7 @@ class SavedState:
         lost_progress: Reason, by worker name, why a worker's last local training is missing from the final model.
         micro_batches: What has been trained, if the run splits a script's work.
         dropped_steps: Steps that were dropped from late updates, by worker name.
+        account: The workers' shares, the losses and the warnings.
 
     Raises:
         MalformedMessageError: If the sizes of the arrays do not match the layout.
@@ -48,6 +101,7 @@ class SavedState:
     lost_progress: dict[str, str] = field(default_factory=dict)
     micro_batches: MicroBatchLedger = MicroBatchLedger()
     dropped_steps: dict[str, int] = field(default_factory=dict)
+    account: RunAccount = RunAccount()
 
     def __post_init__(self) -> None:
         vector, buffers, layout = self.replica.vector, self.replica.buffers, self.layout
@@ -85,4 +139,5 @@ class SavedState:
         Workers discard any state with a lower counter.
         """
         config = replace(self.config, generation=generation, generation_round=self.replica.position.round)
-        return replace(self, config=config, finish_reason="", pending_stop_reason="", lost_progress={})
+        account = replace(self.account, validation=None, warnings=())  # They may concern the former final model.
+        return replace(self, config=config, finish_reason="", pending_stop_reason="", lost_progress={}, account=account)

@@ -239,6 +239,41 @@ class Contribution:
 
 
 @dataclass(frozen=True, slots=True)
+class Validation:
+    """A validation loss that a script has measured at the run's `step`, on the final or else on an earlier model."""
+
+    loss: float
+    step: int
+    is_final: bool = False
+
+    @property
+    def order(self) -> tuple[bool, int]:
+        """A key that is larger for a later model."""
+        return self.is_final, self.step
+
+
+@dataclass(frozen=True, slots=True)
+class WorkReport:
+    """What a worker's process has trained, for display only.
+
+    Attributes:
+        batches: Number of computed micro-batches if the run splits a script's work, and otherwise of steps.
+        amount: Their size: in the script's steps if the run splits its work, and otherwise in samples; 0 if unknown.
+        alone_s: Seconds that the script would need for that amount without the run; 0 if unknown.
+        total_steps: An estimate of the number of steps in the script's loop, or 0.
+        script: Name of the script's file, or an empty string.
+        validation: The latest validation loss.
+    """
+
+    batches: int = 0
+    amount: float = 0.0
+    alone_s: float = 0.0
+    total_steps: int = 0
+    script: str = ""
+    validation: Validation | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerReport:
     """The metrics that a worker sends with each heartbeat. Counters are cumulative.
 
@@ -258,6 +293,7 @@ class WorkerReport:
         device: Device that holds the model, for display: "cpu" or the name of a GPU. Empty if unknown.
         batch_fingerprint: A 64-bit hash of the worker's first batches, or 0 if it is unknown.
         step_offset: The run's step count in the worker's local model, minus `steps`.
+        work: What the worker has trained, if it measures that.
     """
 
     steps: int = 0
@@ -275,6 +311,7 @@ class WorkerReport:
     device: str = ""
     batch_fingerprint: int = 0
     step_offset: int = 0
+    work: WorkReport | None = None
 
     @property
     def run_steps(self) -> int:

@@ -45,6 +45,7 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.model_layout import differing_buffers, require_same_layout, require_same_metadata
 from loscar_core.server import effects as fx
+from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.batch_comparison import warn_about_batches
 from loscar_core.server.config import ServerLimits
@@ -86,6 +87,7 @@ class ServerStateMachine(ServerState):
         self.terms = TermTracker(self.limits, saved.term)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
         self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches)
+        self.accountant = Accountant(saved.account)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
         self.config = replace(self.config, generation=saved.config.generation)
@@ -160,6 +162,7 @@ class ServerStateMachine(ServerState):
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
                 micro_batches=self.micro_batches.ledger,
+                account=self.accountant.export_state(),
             )
 
     def on_message(
@@ -309,6 +312,10 @@ class ServerStateMachine(ServerState):
         assignment = None
         if heartbeat.micro_batches is not None and self.config.split_work:
             assignment = on_micro_batch_report(self, member, heartbeat.micro_batches)
+        if self.has_opened_round:
+            elapsed_s = max(0.0, self.handler.elapsed_s(self.now))
+            self.accountant.record(member.name, member.incarnation, report, elapsed_s)
+            self.accountant.progress_rate.add(elapsed_s, self.progress(self.now) or 0.0)
         steps = self.run_steps
         reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, data, assignment, is_discarded)
         self.send(member, reply)

@@ -10,7 +10,6 @@ The name of a field gives its unit: `_s` is seconds, `_ago_s` is seconds since a
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
@@ -18,7 +17,6 @@ from typing import Any, TypeVar, cast
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, estimate_remaining_s
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
@@ -26,9 +24,6 @@ from loscar_core.server.state_machine import ServerStateMachine
 T = TypeVar("T")
 QUARANTINED = "quarantined"
 """Shown in place of the state of a member whose updates the divergence guard discards."""
-
-MAX_BUCKETS_FOR_UPLOAD_STATE = 64
-"""Maximum number of buckets of a round that are inspected to determine `upload_state`."""
 
 
 def status_field(default: T, text: str, heading: str = "") -> T:
@@ -62,12 +57,8 @@ class MemberStatus:
     device: str = status_field(
         "", "Device that holds the worker's model: cpu or the name of a GPU; empty if unknown.", "device"
     )
-    steps: int = status_field(0, "Number of optimizer steps taken.", "steps")
-    steps_per_second: float | None = status_field(
-        None, "Optimizer steps per second over the recent heartbeats; null before the second heartbeat.", "steps/s"
-    )
-    work_fraction: float = status_field(
-        0.0, "Fraction of all workers' recent steps, which determines the worker's weight; 0 while quarantined.", "work"
+    batches_per_second: float | None = status_field(
+        None, "Recent micro-batches per second, or steps if the run does not split work; null at first.", "batches/s"
     )
     loss: float | None = status_field(
         None,
@@ -75,6 +66,13 @@ class MemberStatus:
         "loss",
     )
     idle_fraction: float = status_field(0.0, "Fraction of the run time that the training thread spent waiting.", "idle")
+    steps: int = status_field(0, "Number of optimizer steps taken.", "steps")
+    steps_per_second: float | None = status_field(
+        None, "Optimizer steps per second over the recent heartbeats; null before the second heartbeat.", "steps/s"
+    )
+    work_fraction: float = status_field(
+        0.0, "Fraction of all workers' recent steps, which determines the worker's weight; 0 while quarantined.", "work"
+    )
     staleness: int = status_field(
         0, "Number of committed rounds that the worker had not merged at its last heartbeat.", "staleness"
     )
@@ -119,9 +117,6 @@ class MemberStatus:
     )
     done: bool = status_field(False, "Whether the worker has stopped training and is waiting for the run to finish.")
     merged_round: int = status_field(0, "Last round that the worker has applied to its replica.")
-    upload_state: str = status_field(
-        "none", "State of the contribution to the open round: none (not in the round), pending, arriving or complete."
-    )
     address: str = status_field(
         "", "Host that the worker connects from, or `iroh:` and an ID if it has a route; empty in a simulation."
     )
@@ -129,8 +124,20 @@ class MemberStatus:
         "", "For a worker that connects through --nat, whether its traffic is now direct or relayed; otherwise empty."
     )
     join_url_name: str = status_field("", "Name of the worker's join URL; empty if the server issues no join URLs.")
-    joined_ago_s: float = status_field(0.0, "Seconds since the worker joined.")
-    stream: int = status_field(0, "ID of the worker's stream, unique within this server process.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShareStatus:
+    """What the processes with one worker name have contributed to the run."""
+
+    name: str = status_field("", "Name of the worker.")
+    share_fraction: float = status_field(0.0, "Fraction of all trained batches, weighted by their size.", "share")
+    saved_s: float | None = status_field(
+        None,
+        "Its part of the seconds `alone_s` minus `duration_s`; null for the fastest or if unknown.",
+        "saved",
+    )
+    helps: bool | None = status_field(None, "Whether `saved_s` is at least 5% of `duration_s`; null if undecided.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,6 +180,7 @@ class RunStatus:
 
     run_id: str = status_field("", "ID of the run, 32 hexadecimal digits.")
     run_name: str = status_field("", "Name of the run, or the first digits of its ID if it has no name.")
+    script: str = status_field("", "File name of the training script; empty if unknown.")
     end_marker: str = status_field(
         "", "Marks the run's final model files: the run ID, and a counter if the run was extended or rolled back."
     )
@@ -185,13 +193,33 @@ class RunStatus:
     micro_batches: dict[str, int] = status_field(
         {}, "In a run that splits a script's work, the numbers `trained`, `repeated` and `never_trained` at its end."
     )
+    warnings: tuple[str, ...] = status_field((), "The latest 16 warnings, oldest first.")
+    step: int = status_field(0, "The run's step count.", "step")
+    total_steps: int | None = status_field(None, "Step at which the run is expected to end, or null.", "total steps")
+    loss: float | None = status_field(None, "Recent training loss of all workers; null if unknown.", "loss")
+    validation_loss: float | None = status_field(
+        None, "Latest validation loss that a script has measured; null if unknown or not finite.", "validation loss"
+    )
+    validation_step: int | None = status_field(
+        None, "Step of `validation_loss` if it is that of a worker's model; null if it is that of the final model."
+    )
+    fastest_worker: str = status_field("", "Name of the worker that `alone_s` refers to; empty if that is null.")
+    alone_s: float | None = status_field(
+        None, "Estimated seconds that the fastest worker alone would need for the work so far, or null.", "time alone"
+    )
+    alone_eta_s: float | None = status_field(None, "Seconds that it would need for the remaining work, or null.")
+    speedup: float | None = status_field(
+        None, "`alone_s` divided by `duration_s`, which compares throughput and not time to equal loss.", "speedup"
+    )
+    duration_s: float = status_field(0.0, "`elapsed_s` plus the seconds that workers have spent without a server.")
+    shares: tuple[ShareStatus, ...] = status_field((), "Every worker that has trained, with the largest share first.")
     progress: float | None = status_field(
         None,
         "Completed fraction of the run, by the nearest limit; null before the start or without a limit.",
         "progress",
     )
     eta_s: float | None = status_field(
-        None, "Estimated seconds until the run finishes; null if there is no estimate.", "time left"
+        None, "Seconds until the run finishes at its recent speed; null if there is no estimate.", "time left"
     )
     elapsed_s: float = status_field(
         -1.0, "Seconds with at least one worker since round 1 opened; -1 before.", "run time"
@@ -243,7 +271,7 @@ def is_fraction(name: str) -> bool:
     return name in ("progress", "density") or name.endswith("_fraction")
 
 
-def numeric_fields(status: RunStatus | MemberStatus) -> dict[str, float | None]:
+def numeric_fields(status: RunStatus | MemberStatus | ShareStatus) -> dict[str, float | None]:
     """Return, by name, the numeric status fields that tables and dashboards display (those with a column heading)."""
     values = {spec.name: getattr(status, spec.name) for spec in fields(status) if spec.metadata["heading"]}
     return {name: value for name, value in values.items() if not isinstance(value, str)}
@@ -289,17 +317,10 @@ def build_status(
     elapsed_s = machine.handler.elapsed_s(now)
     phase = phase or machine.phase.value
     finished = phase == ServerPhase.FINISHED.value
-    progress = None
-    if finished:
-        progress = 1.0
-    elif elapsed_s >= 0:
-        progress = machine.config.progress(rounds, elapsed_s, machine.run_steps)
-        if machine.micro_batches.progress is not None:
-            progress = max(progress or 0.0, machine.micro_batches.progress)
-    received_buckets = _count_received_buckets(open_round)
+    progress = 1.0 if finished else machine.progress(now)
     members = machine.members.workers()
     work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
-    return RunStatus(
+    status = RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
         end_marker=machine.config.end_marker(machine.run_id).hex(),
@@ -308,7 +329,8 @@ def build_status(
         lost_progress=machine.ending.all_lost_progress,
         micro_batches=machine.micro_batches.counts._asdict() if finished and machine.micro_batches.ledger.done else {},
         progress=progress,
-        eta_s=None if finished else estimate_remaining_s(elapsed_s, progress),
+        step=machine.run_steps,
+        total_steps=machine.total_steps,
         elapsed_s=elapsed_s,
         round=rounds,
         term=machine.terms.current,
@@ -328,10 +350,7 @@ def build_status(
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
         config=config_to_dict(machine.config),
-        members=tuple(
-            _member_status(member, machine, now, _upload_state(member, open_round, received_buckets), work_fractions)
-            for member in members
-        ),
+        members=tuple(_member_status(member, machine, now, work_fractions) for member in members),
         departure_counts={reason.value: count for reason, count in machine.members.departures.counts.items()},
         departures=tuple(
             DepartureStatus(
@@ -349,23 +368,61 @@ def build_status(
         rejections=tuple(rejections),
         all_reduces=tuple(all_reduces),
     )
+    return _with_account(status, machine)
 
 
-_REPORT_FIELDS = [spec.name for spec in fields(WorkerReport) if spec.name not in ("batch_fingerprint", "step_offset")]
+def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
+    """Return `status` with the losses, the warnings, the remaining time and the gain."""
+    accountant = machine.accountant
+    account, validation = accountant.account, accountant.account.validation
+    is_finished = status.phase == ServerPhase.FINISHED.value
+    duration_s = max(0.0, status.elapsed_s) + account.outage_s
+    trained_steps = machine.micro_batches.trained_steps if machine.config.split_work else None
+    # Until a resumed run trains again, its clock and its account are from different times.
+    gain = accountant.estimate_gain(duration_s if machine.has_opened_round else 0, trained_steps, is_final=is_finished)
+    eta_s = alone_eta_s = None
+    if status.progress and not is_finished:
+        rate = accountant.progress_rate.per_s
+        eta_s = (1 - status.progress) / rate if rate else estimate_remaining_s(status.elapsed_s, status.progress)
+        alone_eta_s = gain.alone_s and estimate_remaining_s(gain.alone_s, status.progress)
+    shares = (
+        ShareStatus(name=name, share_fraction=share.fraction, saved_s=share.saved_s, helps=share.helps)
+        for name, share in gain.shares.items()
+    )
+    return replace(
+        status,
+        script=account.script,
+        warnings=account.warnings,
+        loss=accountant.loss,
+        validation_loss=validation.loss if validation and math.isfinite(validation.loss) else None,
+        validation_step=validation.step if validation and not validation.is_final else None,
+        eta_s=eta_s,
+        duration_s=duration_s,
+        fastest_worker=gain.fastest,
+        alone_s=gain.alone_s,
+        alone_eta_s=alone_eta_s,
+        speedup=gain.alone_s and gain.alone_s / duration_s,
+        shares=tuple(sorted(shares, key=lambda share: -share.share_fraction)),
+    )
+
+
+_REPORT_FIELDS = {spec.name for spec in fields(WorkerReport)} & {spec.name for spec in fields(MemberStatus)}
 
 
 def _member_status(
-    member: Member, machine: ServerStateMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
+    member: Member, machine: ServerStateMachine, now: float, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
     aggregator = machine.handler.aggregator
     is_quarantined = aggregator is not None and aggregator.weighting.guard.is_quarantined(member.name)
     report = member.stats.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)
+    batch_rate = machine.accountant.batch_rates.get(member.name)
     return MemberStatus(
         name=member.name,
         slot=member.slot,
         state=QUARANTINED if is_quarantined else member.state.value,
+        batches_per_second=batch_rate.per_s if batch_rate else None,
         steps_per_second=member.stats.speed.steps_per_s,
         work_fraction=work_fractions.get(member.name, 0.0),
         idle_fraction=report.idle_s / report.elapsed_s if report.elapsed_s > 0 else 0.0,
@@ -379,30 +436,7 @@ def _member_status(
         contributed_ago_s=now - member.stats.last_contribution_s if member.stats.last_contribution_s else None,
         contributed=member.stats.rounds_contributed,
         merged_round=member.stats.merged_round,
-        upload_state=upload_state,
         address=member.caller.address,
         join_url_name=member.caller.join_url_name,
-        joined_ago_s=now - member.stats.joined_s,
-        stream=member.peer,
         **{name: getattr(report, name) for name in _REPORT_FIELDS},
     )
-
-
-def _count_received_buckets(open_round: RoundAccumulator | None) -> Counter[int]:
-    """Count, by slot, the buckets that have arrived. Only the first few are inspected."""
-    received_buckets: Counter[int] = Counter()
-    if open_round is not None:
-        for bucket in range(min(MAX_BUCKETS_FOR_UPLOAD_STATE, len(open_round.buckets))):
-            received_buckets.update(open_round.contributors(bucket))
-    return received_buckets
-
-
-def _upload_state(member: Member, open_round: RoundAccumulator | None, received_buckets: Counter[int]) -> str:
-    if member.straggler_aggregator is not None:
-        open_round = member.straggler_aggregator.open_round
-        received_buckets = _count_received_buckets(open_round)
-    if open_round is None or member.slot not in open_round.slots:
-        return "none"
-    if received_buckets[member.slot] == min(MAX_BUCKETS_FOR_UPLOAD_STATE, len(open_round.buckets)):
-        return "complete"
-    return "arriving" if received_buckets[member.slot] else "pending"

@@ -157,7 +157,9 @@ class ServerMetrics(Collector):
         for name, value in numeric_fields(status).items():
             family = CounterMetricFamily if name.startswith("bytes_") else GaugeMetricFamily
             metric_name = METRIC_NAME_OVERRIDES.get(name, _metric_name(name))
-            yield family(f"loscar_server_{metric_name}", _RUN_FIELD_HELP[name], max(0, value or 0))
+            if name in ("elapsed_s", "progress", "eta_s"):
+                value = max(0, value or 0)
+            yield family(f"loscar_server_{metric_name}", _RUN_FIELD_HELP[name], math.nan if value is None else value)
 
 
 def _metric_name(name: str) -> str:

@@ -123,8 +123,7 @@ def open_dashboard(open_url: OpenUrl, run: DashboardRun, size: str = "desktop", 
     playwright.expect(page.locator("#page")).to_be_visible()
     page.locator("#protocol").evaluate("details => details.open = true")
     for name in ("w0", "w1"):
-        timeline = page.locator(".timeline", has=page.get_by_role("heading", name=name, exact=True))
-        playwright.expect(timeline).to_contain_text("computing")
+        playwright.expect(page.locator("#loss li", has_text=name)).to_be_visible()
     playwright.expect(page.locator("#loss polyline")).not_to_have_count(0)
     return page
 
@@ -140,10 +139,10 @@ def tile(page: Any, name: str) -> str:
 def test_first_screen_shows_summary_and_hides_protocol_details(run: DashboardRun, open_url: OpenUrl) -> None:
     page = open_url(f"{run.url}#token={TOKEN}")
     playwright.expect(page.locator("#workers td[data-label=device]")).to_have_text(["cpu", "cpu"])
-    headings = ["progress", "time left", "loss", "total steps/s", "traffic", "workers"]
+    headings = ["step", "loss", "throughput", "workers"]
     playwright.expect(page.locator("#headline dt")).to_have_text(headings)
     playwright.expect(page.locator("#loss polyline")).to_have_count(2)
-    for section in ("#headline", "#loss", "#traffic", "#workers"):
+    for section in ("#gain", "#headline", "#loss", "#workers"):
         playwright.expect(page.locator(section)).to_be_in_viewport(ratio=1)
     details = [page.get_by_text(name, exact=True).first for name in ("term", "N", "Q", "deadline")]
     assert not any(detail.is_visible() for detail in details)
@@ -156,7 +155,7 @@ def test_page_warns_about_lost_progress(processes: Processes, open_url: OpenUrl)
     own_run = DashboardRun(server, url, processes)
     workers = [own_run.join(name) for name in ("w0", "w1")]
     page = open_dashboard(open_url, own_run)
-    warning = page.locator("#lost-progress")
+    warning = page.locator("#warnings")
     assert warning.is_hidden()
     workers[1].signal(signal.SIGSTOP)  # The final round cannot finish before the worker is killed.
     assert processes.loscar("stop", server.address, *token_flags(TOKEN)).wait() == 0
@@ -176,18 +175,14 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
     assert page.locator("#phase").inner_text().startswith("running · ")
     assert tile(page, "term") == "1"
     victim = run.join("victim")
-    timeline = page.locator(".timeline", has=page.get_by_role("heading", name="victim", exact=True))
     events = page.locator("#events li")
     playwright.expect(events.filter(has_text="victim joined")).to_have_count(1)
-    playwright.expect(timeline).to_contain_text("computing")
     playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(1)
     active = int(tile(page, "workers").split()[0])
     victim.signal(signal.SIGKILL)
     left = events.filter(has_text="victim left")
     playwright.expect(left).to_have_count(1)
     playwright.expect(left).to_contain_text("the connection broke, or the process died")
-    playwright.expect(left).to_contain_text("stream-closed")
-    playwright.expect(timeline).to_contain_text("stream-closed")
     playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(0)
     playwright.expect(page.locator("#loss li", has_text="victim")).to_contain_text("(left)")
     playwright.expect(page.locator("#announce")).to_contain_text("victim left")
@@ -215,18 +210,11 @@ def test_page_reports_a_lost_server_and_reconnects(processes: Processes, open_ur
     playwright.expect(page.locator("#headline")).to_contain_text("none; training starts with 3")
 
 
-def test_page_shows_the_join_command_and_then_the_fetch_command(
-    processes: Processes, open_url: OpenUrl, tmp_path: Path
-) -> None:
+def test_page_shows_the_summary_after_the_run(processes: Processes, open_url: OpenUrl) -> None:
     server, url = serve(processes, "--min-workers", "1", "--duration", "5s")
     page = open_url(f"{url}#token={TOKEN}", "phone")
-    help_text = page.locator("#connection-help")
-    options = f"{server.address} --token-file token"
-    playwright.expect(help_text).to_contain_text(f"Add a worker with loscar join {options} -- python train.py")
-    processes.loscar(*WORKER, server.address, cwd=HARNESS)
-    playwright.expect(help_text).to_contain_text(
-        f"The run has finished. Download its model with loscar fetch {options}"
-    )
+    DashboardRun(server, url, processes).join("w0")
+    playwright.expect(page.locator("#gain")).to_contain_text("Finished in ")
     assert float(tile(page, "loss")) > 0
     assert TOKEN not in page.content()
     server.signal(signal.SIGTERM)
@@ -293,16 +281,12 @@ def contrast(one: str, other: str) -> float:
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_graphics_have_enough_contrast(run: DashboardRun, open_url: OpenUrl, scheme: str) -> None:
-    """Timelines and curves need a contrast ratio of 3 against their background."""
+    """Curves need a contrast ratio of 3 against their background."""
     page = open_url(run.url, color_scheme=scheme)
     named = "name => getComputedStyle(document.documentElement).getPropertyValue('--' + name).trim()"
-    color = {name: page.evaluate(named, name) for name in ("off", "card", "merge", "compute", "ink")}
-    for name in ("compute", "wait", "pending", "arriving", "complete", "inactive", "silent", "bad"):
-        assert contrast(page.evaluate(named, name), color["off"]) >= 3, name
+    color = {"card": page.evaluate(named, "card")}
     for i in range(6):
         assert contrast(page.evaluate(named, f"c{i}"), color["card"]) >= 3, i
-    assert contrast(color["merge"], color["compute"]) >= 3
-    assert contrast(color["merge"], color["card"]) >= 3
 
 
 @pytest.mark.parametrize("size", SIZES)
@@ -312,10 +296,6 @@ def test_nothing_is_wider_than_the_screen(run: DashboardRun, open_url: OpenUrl, 
     wide, screen = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
     assert wide <= screen == SIZES[size]["width"]
     assert page.locator("#pause").bounding_box()["height"] >= 44
-    for canvas in page.locator(".timeline canvas").all():
-        assert canvas.bounding_box()["width"] > 200
-    drawn = "c => new Set(c.getContext('2d').getImageData(0, 0, c.width, c.height).data).size"
-    assert page.locator(".timeline canvas").first.evaluate(drawn) > 5, "the canvas is blank"
     if size == "phone":
         cell = page.locator("#workers tbody td").first
         label = cell.evaluate("e => getComputedStyle(e, '::before').content")
@@ -334,8 +314,8 @@ def test_saved_report_shows_the_run_without_a_server(
     url = (tmp_path / "run" / "report.html").as_uri()
     page = open_url(url, "phone")
     playwright.expect(page.locator("#connection")).to_have_text("saved report of a simulation")
-    assert page.locator("#headline dt").all_inner_texts()[:3] == ["test loss", "test accuracy", "training loss"]
-    assert [page.locator(f"#{chart} polyline").count() for chart in ("test-loss", "loss", "traffic")] == [1, 2, 2]
+    assert page.locator("#headline dt").all_inner_texts()[:3] == ["test loss", "test accuracy", "step"]
+    assert [page.locator(f"#{chart} polyline").count() for chart in ("validation", "loss")] == [1, 2]
     assert page.locator("#workers tbody th").all_inner_texts() == ["w0", "w1"]
     assert page.locator("#events time").first.inner_text() == "0:08"
     assert page.locator("#pause").is_hidden()
@@ -361,13 +341,11 @@ def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -
             break
         assert focused[2], f"{focused[:2]}: the focus is not visible"
         reached.append(tuple(focused[:2]))
-    assert reached[:8] == [
+    assert reached[:6] == [
         ("pause", "button"),
         ("h-loss", "svg"),
-        ("h-traffic", "svg"),
         ("h-workers", "div"),
         ("", "summary"),
-        ("h-timelines", "summary"),
         ("h-links", "div"),
         ("h-links", "summary"),
     ]

@@ -119,7 +119,7 @@ def test_standard_output_contains_only_json(run: Run) -> None:
 
 def test_progress_is_plain_text_without_a_terminal(run: Run) -> None:
     assert "\x1b" not in run.process.err
-    assert re.search(r"^progress: .* elapsed, 100% done, .*round \d+$", run.process.err, re.MULTILINE)
+    assert re.search(r"^the run is finished: ", run.process.err, re.MULTILINE)
     assert "Traceback" not in run.process.err
 
 

@@ -6,7 +6,6 @@ import copy
 import logging
 import pickle
 import random
-import re
 import signal
 import socket
 import textwrap
@@ -444,24 +443,6 @@ def test_an_overlapped_step_never_blocks(processes: Processes, freeze_server: Ca
         assert session.status.reconnects == 0
         assert session.status.idle_fraction == 0
     assert departures(server, "w")[-1].reason == "finished"
-
-
-def test_worker_logs_the_progress_of_the_run(
-    processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("loscar._sync.progress_log.INITIAL_LOG_INTERVAL_S", 0.0)  # Log after every step.
-    server, trainer = processes.server(*SERVER_FLAGS, "--rounds", "4"), Trainer()
-    with caplog.at_level(logging.INFO, "loscar.worker"), join(server, trainer) as session:
-        trainer.run(session)
-    matches = [
-        re.fullmatch(r"w: round (\d), step (\d+)(?:, loss [\d.]+)?, (\d+)% of the run, 0:00:\d\d left", text)
-        for text in caplog.messages
-    ]
-    shown = [tuple(map(int, match.groups())) for match in matches if match]
-    assert shown == sorted(shown)
-    assert {round_ for round_, _, _ in shown} >= {1, 2, 3}
-    # A round counts as progress when it is committed, at least one step before this worker merges it.
-    assert all(25 * round_ <= percent <= 25 * (round_ + 1) for round_, _, percent in shown if round_ < 4)
 
 
 def test_blocking_step_waits_and_counts_idle_time(

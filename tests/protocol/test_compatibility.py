@@ -23,7 +23,7 @@ from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "0d59349d",
+    "messages": "bc334ec8",
     "values": "b8353d82",
     "indices": "d8863ca5",
     "selections": "734574ae",

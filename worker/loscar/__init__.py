@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from loscar._attach.attach import attach
     from loscar._attach.loop_gate import should_compute
     from loscar._join import join
+    from loscar._torch.validation import log_validation_loss
     from loscar.network_options import NetworkOptions
     from loscar.optim.lr_scheduler import lr_scheduler
     from loscar.round_record import RoundRecord
@@ -83,6 +84,7 @@ __all__ = [
     "VersionMismatchError",
     "attach",
     "join",
+    "log_validation_loss",
     "lr_scheduler",
     "should_compute",
 ]
@@ -95,6 +97,7 @@ _LAZY_MODULES = {
     "SessionStatus": "session",
     "attach": "_attach.attach",
     "join": "_join",
+    "log_validation_loss": "_torch.validation",
     "lr_scheduler": "optim.lr_scheduler",
     "should_compute": "_attach.loop_gate",
 }

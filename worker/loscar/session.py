@@ -30,7 +30,6 @@ from loscar._sync.allreduce import AllReduce
 from loscar._sync.ddp_ranks import RankBroadcast
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.pickled_session import PickledSessionStub
-from loscar._sync.progress_log import ProgressLogger
 from loscar._sync.sample_counter import SampleCounter
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.status import SessionStatus
@@ -43,6 +42,7 @@ from loscar._torch.loop_observer import BackwardLossObserver, EditObserver, find
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.validation import ValidationObserver
 from loscar.data import AssignedBatchSampler, make_dataset_spec
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import (
@@ -59,8 +59,9 @@ from loscar_core.errors import (
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.messages import LeaveReason
+from loscar_core.protocol.messages import LeaveReason, Validation
 from loscar_core.protocol.model_layout import tensor_offsets
+from loscar_core.worker.run_steps import to_run_steps
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.rpc.address import parse_servers
 
@@ -152,13 +153,13 @@ class Session:
         self._pid = os.getpid()
         self._interrupted = False
         self._deadline_s = math.inf  # At which `finish` or `drain` stops waiting.
-        self._progress_log = ProgressLogger()
         self._wait_log: WaitLogger | None = None  # Created when the worker starts to wait for the end of the run.
         self._num_all_reduces = 0
         self._num_unlabeled_all_reduces = 0
         self._holds_global_model = False
         self._warned_about_late_steps = False
         self._backward_losses = BackwardLossObserver()
+        self._validation = ValidationObserver(self._report_validation_loss)
         self._reported_loss_step = -math.inf
         self._edits = EditObserver(flat_model.parameters, flat_model.shadow_weights.trains_model, self._on_edit)
         self._warned_about_samples = False
@@ -183,6 +184,7 @@ class Session:
         atexit.register(self._disconnect)
         if self.internals.servers is not None:
             self._backward_losses.start()
+            self._validation.start()
             self._edits.start()
         self._merge_check.register_hooks()
         self._final_weights_check.register_hooks()
@@ -355,6 +357,16 @@ class Session:
             servers.stats.losses.add(loss)
             servers.stats.overhead_s += time.perf_counter() - started_s
 
+    def _report_validation_loss(self, loss: float) -> None:
+        servers = self._servers
+        run = servers.primary.communicator.status
+        assert run.config is not None
+        step = servers.stats.work.position or max(0, to_run_steps(self.steps, run.step_offset))
+        is_final = servers.finished and run.config.final_round is FinalRound.DENSE
+        servers.stats.work.validation = Validation(loss, step, is_final)
+        if servers.finished and self._is_open:  # The summary may be printed before the next regular heartbeat.
+            servers.primary_connection.request_heartbeat()
+
     def _on_edit(self, indices: list[int]) -> None:
         """Tell the server that the loop has edited its weights, and reject an enlargement that would be repeated."""
         servers = self._servers
@@ -377,11 +389,13 @@ class Session:
         loss = self._backward_losses.pop_loss()
         is_needed = self.steps > self._reported_loss_step + 1  # Some loops report only rarely.
         if loss is not None and is_needed and not self._step_counter.is_step_skipped and not self.finished:
-            self._servers.stats.losses.add(loss)
+            stats = self._servers.stats
+            stats.losses.add(loss if stats.loss_factor == 1 else loss * stats.loss_factor)
         if self._step_counter.is_step_skipped:
             if self.internals.servers is not None and not self.finished:
-                self._require_local_model()
-                self._synchronize_after_step()
+                with self._servers.stats.count_overhead():
+                    self._require_local_model()
+                    self._synchronize_after_step()
         elif self.finished:
             self._restore_final_model(keep_parameters=False)
         else:
@@ -400,17 +414,13 @@ class Session:
             raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
                 f"join with `loscar join -- COMMAND`, loscar.attach or a LoscarCallback, or {NO_SPLIT_REMEDY}"
             )
-        started_s = time.perf_counter()
-        idle_before_s = stats.idle_s
-        self._count_samples()
-        servers.record_step()
-        data_cursors.on_step()
-        if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
-            self._flat_model.shadow_weights.reject_trained_copies()
-        self._synchronize_after_step()
-        if self._progress_log.is_due(stats.elapsed_s):
-            self._progress_log.log(servers.status)
-        stats.overhead_s += time.perf_counter() - started_s - (stats.idle_s - idle_before_s)
+        with stats.count_overhead():
+            self._count_samples()
+            servers.record_step()
+            data_cursors.on_step()
+            if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
+                self._flat_model.shadow_weights.reject_trained_copies()
+            self._synchronize_after_step()
 
     def _synchronize_after_step(self) -> None:
         """Call `_synchronize`, and check that training neither overwrites the merges nor changes frozen tensors."""
@@ -429,6 +439,7 @@ class Session:
             return
         samples = self._samples.on_step() * (1 if self._ranks is None else self._ranks.world_size)
         self._servers.stats.samples_per_step = samples
+        self._servers.stats.work.on_step(samples)
         is_needed = run.members > 1 and run.config.aggregation_rule is Aggregation.ADAPTIVE
         is_unknown = not samples and self._samples.num_steps > SAMPLE_WARNING_STEP
         if is_needed and is_unknown and not self._warned_about_samples:
@@ -916,6 +927,7 @@ class Session:
         self._samples.stop_observing()
         self._flat_model.constraints.close()
         self._backward_losses.close()
+        self._validation.close()
         self._edits.close()
         if not self._is_open:
             return

@@ -28,7 +28,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_dataclass_options(parser, ServerOptions, exclude=_CHECKPOINT_OPTIONS)
     options.add_dataclass_options(parser, ServerLimits, "min_workers")
     options.add_json_option(parser, "print the server's addresses as JSON")
-    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory for `loscar report`")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="directory for the metrics, model and report.html")
+    options.add_tracker_options(parser)
     options.add_dashboard_option(parser)
     options.add_monitoring_options(parser)
     options.add_run_config(parser)
@@ -50,13 +51,14 @@ def run(args: Namespace) -> int:
         from threadpoolctl import threadpool_limits
 
         from loscar_cli.monitor.dashboard.app import open_dashboard
+        from loscar_cli.monitor.dashboard.history import StatusHistory
         from loscar_cli.monitor.progress_log import log_progress
         from loscar_cli.monitor.prometheus import open_metrics_endpoint
+        from loscar_cli.monitor.trackers import check_trackers
         from loscar_cli.run_dir.server_writer import ServerRunWriter
         from loscar_cli.run_dir.writer import RunDirectory
         from loscar_cli.tls.join_urls import (
             enable_join_urls,
-            format_connection_help,
             format_invite_help,
             format_join_help,
             format_private_address_note,
@@ -80,6 +82,9 @@ def run(args: Namespace) -> int:
     )
     if server.resume and server.checkpoint_dir is None:
         raise ConfigError("--resume needs --checkpoint-dir: the directory to resume from")
+    if args.report_to and args.output is None:
+        raise ConfigError("--report-to needs --output: the directory for its files")
+    check_trackers(args.report_to or ())
     if (clock_problem := detect_wrong_clock()) is not None:
         log.warning("%s: join URLs will not expire, and certificates may be rejected", clock_problem)
     server = enable_join_urls(server, args.advertise, args.credentials_dir)
@@ -113,11 +118,8 @@ def run(args: Namespace) -> int:
             if endpoint is not None:
                 info["metrics"] = endpoint.address
             if dashboard is not None:
-                # A server started by `loscar run` exits with the run, so there is nothing to join or fetch.
-                connection_help = (
-                    None if args.exit_with_parent else format_connection_help(process.address, server.security)
-                )
-                dashboard.watch(process.service, asyncio.get_running_loop(), connection_help)
+                earlier = () if run_writer is None else run_writer.read_earlier_statuses(info["run_id"])
+                dashboard.watch(process.service, asyncio.get_running_loop(), StatusHistory(earlier))
                 info["dashboard"] = dashboard.url
             log_format.set_context(run=process.service.machine.run_name, run_id=info["run_id"])
             issuer = server.security.token

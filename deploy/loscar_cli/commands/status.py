@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from argparse import ArgumentParser, Namespace
 from contextlib import closing
 from pathlib import Path
@@ -14,9 +15,12 @@ from loscar_cli.strict_json import print_json_text
 from loscar_core.errors import ConfigError, ConnectError
 
 if TYPE_CHECKING:
+    from loscar_cli.monitor.display import StatusDisplay
+    from loscar_core.server.status import RunStatus
     from loscar_proto.rpc.admin_client import AdminClient
 
 REFRESH_S = 1.0
+RECONNECT_TIMEOUT_S = 600.0
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -70,7 +74,7 @@ async def _watch(client: AdminClient, args: Namespace) -> None:
     import asyncio
 
     from loscar_cli.monitor.display import StatusDisplay
-    from loscar_cli.monitor.status_text import format_lost_progress
+    from loscar_cli.monitor.status_text import format_summary
     from loscar_cli.monitor.trackers import open_trackers
     from loscar_cli.run_dir.writer import RUNS_DIR
     from loscar_proto.convert.status_json import to_json
@@ -91,11 +95,32 @@ async def _watch(client: AdminClient, args: Namespace) -> None:
             if status.phase == "finished":
                 break
             await asyncio.sleep(REFRESH_S)
-            try:
-                status = await client.status()
-            except ConnectError as error:
-                last_state = f"the run was {status.phase} at round {status.round} a moment ago"
-                text = f"the server stopped responding ({last_state}): {error}"
+            status = await _poll_until_reconnected(client, display, status)
+    display.print(format_summary(status))
+
+
+async def _poll_until_reconnected(client: AdminClient, display: StatusDisplay, last: RunStatus) -> RunStatus:
+    """Return the next status, waiting for a restarted server as long as workers do by default.
+
+    Raises:
+        ConnectError: If no server has replied by then.
+    """
+    import asyncio
+
+    deadline_s = None
+    while True:
+        try:
+            status = await client.status()
+        except ConnectError as error:
+            if deadline_s is None:
+                deadline_s = time.monotonic() + RECONNECT_TIMEOUT_S
+                display.print("the server is not responding; waiting for it (Ctrl+C to quit)")
+            if time.monotonic() >= deadline_s:
+                text = f"the server stopped responding while the run was {last.phase} at step {last.step}: {error}"
                 raise ConnectError(text).with_hint(error.hint) from None
-    for line in format_lost_progress(status):
-        display.print(line)
+            await client.close()  # A new channel connects at once, without gRPC's growing delay.
+            await asyncio.sleep(REFRESH_S)
+        else:
+            if deadline_s is not None:
+                display.print("the server is responding again")
+            return status

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Sequence
 from typing import IO
 
@@ -15,12 +13,11 @@ from rich.table import Table
 from rich.text import Text
 from typing_extensions import Self
 
-from loscar_cli.monitor.dashboard.history import StatusHistory
-from loscar_cli.monitor.status_text import COLUMNS, NUM_SUMMARY_COLUMNS, format_member_cells, format_progress
-from loscar_core.protocol.messages import LeaveReason
+from loscar_cli.monitor import status_text
+from loscar_cli.monitor.progress_log import ProgressLog
+from loscar_cli.monitor.status_text import COLUMNS, NUM_SUMMARY_COLUMNS, format_member_cells
 from loscar_core.server.status import RunStatus
 
-PROGRESS_LINE_INTERVAL_S = 5.0
 NON_TTY_CONSOLE_WIDTH = 120
 MAX_CELL_WIDTH = 20
 FIELD_WIDTH = 26
@@ -51,9 +48,8 @@ class StatusDisplay:
         is_live = self._console.is_terminal and not quiet
         self._live = Live(console=self._console, auto_refresh=False) if is_live else None
         self._verbose = verbose
-        self._history = StatusHistory()
-        self._last_line = ""
-        self._last_line_s = -math.inf
+        self._log = ProgressLog()
+        self._phase = ""
 
     def __enter__(self) -> Self:
         if self._live is not None:
@@ -66,24 +62,16 @@ class StatusDisplay:
 
     def show(self, status: RunStatus) -> None:
         """Print the events since the previous status, and update the table or print a periodic progress line."""
-        now = time.monotonic()
-        self._history.add(status, now)
-        for event in self._history.since(self._history.number - 1)["events"]:
-            # A negative time is before the first status. The end of the run needs no line for each worker.
-            if event["at_s"] >= 0 and event.get("reason") != LeaveReason.FINISHED:
-                self.print(event["text"])
+        for line in self._log.update(status) if self._live is None else self._log.event_lines(status):
+            self.print(line)
         if self._live is not None:
             self._live.update(self._render(status, self._console.height), refresh=True)
-        elif status.phase == "finished" or now - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
-            line = format_progress(status)
-            if line != self._last_line:
-                self._last_line = line
-                self._last_line_s = now
-                self.print(line)
+        elif status.phase != self._phase:
+            self._phase = status.phase
+            self.print(f"the run is {status_text.format_phase(status)}")
 
     def print_table(self, status: RunStatus) -> None:
         """Print one status with all its workers, whether or not the stream is a terminal."""
-        self._history.add(status, time.monotonic())
         self._console.print(self._render(status, None))
 
     def print(self, text: str) -> None:
@@ -93,11 +81,12 @@ class StatusDisplay:
     def _render(self, status: RunStatus, height: int | None) -> RenderableType:
         """Render the latest status as a headline, a progress bar and as many workers as fit into `height` lines."""
         width = self._console.width
-        state = self._history.since(self._history.number)
-        fields = {"run": status.run_name, **state["summary"], **(state["details"] if self._verbose else {})}
+        fields = {"run": status_text.format_title(status), **status_text.format_headline(status)}
+        fields |= status_text.format_details(status) if self._verbose else {}
         parts: list[RenderableType] = [*_render_headline(fields, width)]
         if status.progress is not None:
             parts.append(Padding(ProgressBar(total=1.0, completed=status.progress), 0))  # Padding ends the line.
+        parts += map(Text, status_text.format_gain(status))
         if not status.members:
             return Group(*parts)
 

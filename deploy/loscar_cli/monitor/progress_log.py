@@ -1,4 +1,4 @@
-"""Logs the progress and the training loss of a run at regular intervals."""
+"""Turns the successive statuses of a run into lines for its user: arrivals, departures, warnings and progress."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from loscar_cli.monitor.status_text import format_progress
+from loscar_cli.monitor.status_text import describe_departure, format_progress
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
 
 log = logging.getLogger("loscar.server")
 
+POLL_INTERVAL_S = 1.0
 EARLY_INTERVAL_S = 10.0
 """Time between lines during the first `EARLY_PERIOD_S` of a run, when the user is likely to be watching."""
 EARLY_PERIOD_S = 300.0
@@ -19,33 +21,48 @@ LATE_INTERVAL_S = 60.0
 
 
 class ProgressLog:
-    """Turns the successive statuses of a run into lines for its user."""
+    """Remembers what it has said about a run, also across restarts of the server."""
 
     def __init__(self) -> None:
         self._names: set[str] = set()
+        self._warnings: tuple[str, ...] = ()
         self._next_line_s = EARLY_INTERVAL_S
 
     def update(self, status: RunStatus) -> list[str]:
-        """Return the lines that are due: who has joined or left, and periodically the progress."""
-        if status.phase == ServerPhase.FINISHED.value:
-            return []
+        """Return the lines that are due: who has joined or left, new warnings, and periodically the progress."""
+        return [*self.event_lines(status), *self.progress_lines(status)]
+
+    def event_lines(self, status: RunStatus) -> list[str]:
+        """Return a line for each worker that has joined or left since the last call, and for each new warning."""
+        warnings = [f"warning: {text}" for text in status.warnings if text not in self._warnings]
+        self._warnings = status.warnings or self._warnings
+        return warnings if status.phase == ServerPhase.FINISHED.value else [*self._membership_lines(status), *warnings]
+
+    def _membership_lines(self, status: RunStatus) -> list[str]:
         names = {member.name for member in status.members}
         lines = [f"{name} joined" for name in sorted(names - self._names)]
-        lines += [f"{name} left" for name in sorted(self._names - names)]
-        self._names = names
-        if status.elapsed_s >= self._next_line_s:
-            interval_s = EARLY_INTERVAL_S if status.elapsed_s < EARLY_PERIOD_S else LATE_INTERVAL_S
-            self._next_line_s = status.elapsed_s + interval_s
-            lines.append(format_progress(status))
+        self._names |= names
+        # A new server knows no departure of the workers that have not reconnected yet.
+        for departure in reversed(status.departures):
+            if departure.name in self._names - names and departure.reason != LeaveReason.SERVER_STOPPED:
+                self._names.remove(departure.name)
+                lines.append(describe_departure(departure))
         return lines
+
+    def progress_lines(self, status: RunStatus) -> list[str]:
+        """Return the line with the run's progress if it is due and workers are training."""
+        has_reports = any(member.elapsed_s for member in status.members)  # A new server learns the step from them.
+        if status.elapsed_s < self._next_line_s or not has_reports or status.phase != ServerPhase.RUNNING.value:
+            return []
+        interval_s = EARLY_INTERVAL_S if status.elapsed_s < EARLY_PERIOD_S else LATE_INTERVAL_S
+        self._next_line_s = status.elapsed_s + interval_s
+        return [format_progress(status)]
 
 
 async def log_progress(get_status: Callable[[], RunStatus]) -> None:
-    """Log a line periodically while workers are training. Runs until it is cancelled."""
-    interval_s = EARLY_INTERVAL_S
+    """Log the progress until cancelled. The server logs the other events at once, and in more detail."""
+    progress_log = ProgressLog()
     while True:
-        await asyncio.sleep(interval_s)
-        status = get_status()
-        if status.elapsed_s >= 0 and status.members and status.phase != ServerPhase.FINISHED.value:
-            log.info(format_progress(status))
-        interval_s = EARLY_INTERVAL_S if status.elapsed_s < EARLY_PERIOD_S else LATE_INTERVAL_S
+        await asyncio.sleep(POLL_INTERVAL_S)
+        for line in progress_log.progress_lines(get_status()):
+            log.info(line)

@@ -7,8 +7,7 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.missing_final_updates import describe_missing_final_update
-from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, is_fraction
+from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
 from loscar_core.units import format_bytes, format_duration
 
 NO_VALUE = "–"
@@ -21,24 +20,13 @@ DEPARTURE_REASONS: dict[str, str] = {
     LeaveReason.SUPERSEDED: "a newer process resumed from its checkpoint",
     LeaveReason.LEASE_EXPIRED: "it sent no message within the worker timeout",
     LeaveReason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
-    LeaveReason.REJECTED: "it violated the protocol",
+    LeaveReason.REJECTED: "the server rejected it",
     LeaveReason.DIVERGED: "its copy of the global model differed from the server's twice in a row",
     LeaveReason.FAILED: "it reported an error",
     LeaveReason.SERVER_STOPPED: "the server is shutting down",
     LeaveReason.STEPPED_DOWN: "the run continues on another server: this server stepped down",
 }
 """Explanation of each reason for a member's departure."""
-
-UPLOAD_STATE_LABELS = {
-    "none": "not in the open round",
-    "pending": "contribution pending",
-    "arriving": "contribution arriving",
-    "complete": "contribution complete",
-    "joining": "joining",
-    "suspended": "suspended: it missed a round",
-    "silent": "silent",
-}
-"""Display text for each result of `upload_state`."""
 
 
 def _headings(cls: Any) -> dict[str, str]:
@@ -50,7 +38,7 @@ COLUMNS = _headings(MemberStatus)
 NUM_SUMMARY_COLUMNS = list(COLUMNS).index("idle_fraction") + 1
 """Number of leading `COLUMNS` that are shown by default. The other columns are protocol details."""
 _RUN_HEADINGS = _headings(RunStatus)
-_SUMMARY_FIELDS = ("phase", "progress", "eta_s", "elapsed_s")
+MAX_LISTED_SHARES = 16
 
 
 def format_field(name: str, value: Any) -> str:
@@ -69,52 +57,98 @@ def format_field(name: str, value: Any) -> str:
     return f"{value:,d}" if isinstance(value, int) else str(value)
 
 
-def upload_state(member: MemberStatus, heartbeat_s: float) -> str:
-    """Return the state of a member's upload, or the reason that there is none, as a key of `UPLOAD_STATE_LABELS`."""
-    if member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * heartbeat_s:
-        return "silent"
-    return member.state if member.state in ("joining", "suspended") else member.upload_state
-
-
 def format_member_cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
     """Format a member's status fields in the order of `COLUMNS`."""
     values = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
-    if upload_state(member, heartbeat_s) == "silent":
+    if member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * heartbeat_s:
         values["state"] = "silent"
     return list(values.values())
 
 
+def format_title(status: RunStatus) -> str:
+    """Return the names of the run and its script, or the start of the run's ID if neither is known."""
+    if not status.script:
+        return status.run_name
+    return status.script if status.run_id.startswith(status.run_name) else f"{status.run_name} ({status.script})"
+
+
 def format_summary(status: RunStatus) -> str:
-    """Format the lines that close a run's output."""
-    return "\n".join([f"Finished in {format_duration(max(0.0, status.elapsed_s))}.", *format_lost_progress(status)])
+    """Format the lines that close a run's output: its duration, the gain, each worker's share and the losses."""
+    duration = format_estimate(status.duration_s)
+    is_finished = status.phase == "finished"
+    outcome = f"Finished in {duration}." if is_finished else f"Reached step {_format_step(status)} in {duration}."
+    losses = []
+    if status.loss is not None:
+        losses.append(f"Training loss: {format_field('loss', status.loss)}.")
+    if status.validation_loss is not None:
+        model = "final model" if status.validation_step is None else f"one worker, step {status.validation_step:,}"
+        losses.append(f"Validation loss: {format_field('loss', status.validation_loss)} ({model}).")
+    return "\n".join(filter(None, [outcome, *format_gain(status), " ".join(losses)]))
+
+
+def format_gain(status: RunStatus) -> list[str]:
+    """Return lines that compare the run with its fastest worker alone; none if only one worker has trained."""
+    if len(status.shares) < 2:
+        return []
+    lines = []
+    if status.alone_s is not None:
+        work = "these steps" if status.config.get("split_work") else "as many samples"
+        lines += [
+            f"{status.fastest_worker} alone would need about {format_estimate(status.alone_s)} for {work}.",
+            f"The run has {status.speedup:.2f}× its throughput. This is not the time to an equal loss.",
+        ]
+    shares = status.shares[:MAX_LISTED_SHARES]
+    width = max(len(share.name) for share in shares)
+    lines += [f"  {share.name:{width}}  {_format_share(share, status)}" for share in shares]
+    if num_hidden := len(status.shares) - len(shares):
+        lines.append(f"  and {num_hidden} more workers")
+    return lines
+
+
+def _format_share(share: ShareStatus, status: RunStatus) -> str:
+    text = f"{share.share_fraction:4.0%} of the batches"
+    if share.helps is None or share.saved_s is None:
+        return text
+    if share.helps:
+        return f"{text}, saved about {format_estimate(share.saved_s)}"
+    return f"{text}, did not help" if status.phase == "finished" else f"{text}, does not help"
+
+
+def format_estimate(seconds: float) -> str:
+    """Format a duration without the digits that an estimate cannot support."""
+    if seconds < 120:
+        return f"{seconds:.0f} s" if seconds >= 1 else f"{seconds:.1f} s"
+    return f"{seconds / 60:.{int(seconds < 600)}f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
+
+
+def format_phase(status: RunStatus) -> str:
+    return f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase
+
+
+def _format_step(status: RunStatus) -> str:
+    return f"{status.step:,}" if status.total_steps is None else f"{status.step:,} of {status.total_steps:,}"
 
 
 def format_headline(status: RunStatus) -> dict[str, str]:
     """Format the values that are shown by default, by heading. Values that the run does not have yet are omitted."""
-    summary = {
-        "phase": f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase,
-        "workers": _format_worker_counts(status),
-    }
-    if status.elapsed_s < 0:
-        return summary
-    if status.progress is None:
-        summary["progress"] = "no limit set"
-    else:
-        summary["progress"] = format_field("progress", status.progress)
-    is_finished = status.phase == "finished"
-    if not is_finished:
-        summary["time left"] = format_field("eta_s", status.eta_s)
-    summary["run time"] = format_duration(status.elapsed_s)
-    summary["loss"] = format_field("loss", mean_loss(status))
-    if not is_finished:
-        summary["total steps/s"] = format_field("steps_per_second", _total_steps_per_second(status))
-    summary["traffic"] = f"{format_bytes(status.bytes_in + status.bytes_out)} in total"
-    return summary
+    headline = {"phase": format_phase(status)}
+    if status.elapsed_s >= 0:
+        headline["run time"] = format_estimate(status.duration_s)
+        headline["step"] = _format_step(status)
+        if status.eta_s is not None:
+            headline["time left"] = format_estimate(status.eta_s)
+        headline["loss"] = format_field("loss", status.loss)
+    if status.validation_loss is not None:
+        headline["validation loss"] = format_field("loss", status.validation_loss)
+    if status.speedup is not None:
+        headline["throughput"] = f"{status.speedup:.2f}×"
+    return headline | {"workers": _format_worker_counts(status)}
 
 
 def format_details(status: RunStatus) -> dict[str, str]:
     """Format the run's protocol details, by heading. Unless the run is training, empty and zero fields are omitted."""
-    values = {name: getattr(status, name) for name in _RUN_HEADINGS if name not in _SUMMARY_FIELDS}
+    headline = {*format_headline(status), "run time"}  # That is negative before the start.
+    values = {name: getattr(status, name) for name, heading in _RUN_HEADINGS.items() if heading not in headline}
     return {
         _RUN_HEADINGS[name]: format_field(name, value)
         for name, value in values.items()
@@ -124,44 +158,41 @@ def format_details(status: RunStatus) -> dict[str, str]:
 
 def format_progress(status: RunStatus) -> str:
     """Format a run's progress as one line. Values that are unknown, such as an unreported loss, are omitted."""
-    if status.elapsed_s < 0:
-        required = "" if status.min_workers is None else f" of {status.min_workers}"
-        return f"{status.phase}: {len(status.members)}{required} workers connected"
-    parts = [f"{format_duration(status.elapsed_s)} elapsed"]
-    if status.progress is not None:
-        parts.append(f"{status.progress:.0%} done")
-    if status.eta_s is not None:
-        parts.append(f"{format_duration(status.eta_s)} left")
-    if (loss := mean_loss(status)) is not None:
-        parts.append(f"loss {loss:.4f}")
-    if (steps_per_second := _total_steps_per_second(status)) is not None:
-        parts.append(f"{steps_per_second:.1f} steps/s")
-    if status.phase != "finished":
-        parts.append("1 worker" if len(status.members) == 1 else f"{len(status.members)} workers")
-    parts.append(f"round {status.round}")
-    return f"progress: {', '.join(parts)}"
+    parts = [f"step {status.step}" + (f"/{status.total_steps}" if status.total_steps else "")]
+    if status.loss is not None:
+        parts.append(f"loss {format_field('loss', status.loss)}")
+    if status.validation_loss is not None:
+        parts.append(f"validation loss {format_field('loss', status.validation_loss)}")
+    if status.eta_s is not None and status.alone_eta_s is not None:
+        alone = f"{status.fastest_worker} alone: about {format_estimate(status.alone_eta_s)}"
+        parts.append(f"{format_estimate(status.eta_s)} left ({alone})")
+    elif status.eta_s is not None:
+        parts.append(f"{format_estimate(status.eta_s)} left")
+    elif status.speedup is not None:
+        parts.append(f"{status.speedup:.2f}× the throughput of {status.fastest_worker} alone")
+    present = {member.name for member in status.members}
+    if unhelpful := [share.name for share in status.shares if share.helps is False and share.name in present]:
+        parts.append(f"not helping: {', '.join(unhelpful[:MAX_LISTED_SHARES])}")
+    return "  ".join(parts)
 
 
-def describe_departure(departure: DepartureStatus) -> str:
-    """Return why a worker left, followed by the details unless they only repeat the reason."""
+def describe_departure(departure: DepartureStatus, when: str = "") -> str:
+    """Return a line that says which worker left and why, with the details unless they only repeat the reason."""
     reason = DEPARTURE_REASONS.get(departure.reason, departure.reason)
-    return reason if departure.detail in reason else f"{reason} ({departure.detail})"
-
-
-def format_lost_progress(status: RunStatus) -> list[str]:
-    """Return one line for each worker whose last progress is missing from the final model."""
-    return [describe_missing_final_update(name, reason) for name, reason in status.lost_progress.items()]
+    if departure.reason == LeaveReason.LEFT:
+        reason = departure.detail
+    elif departure.detail not in reason:
+        reason += f" ({departure.detail})"
+    return f"{departure.name} left{when}" + (f": {reason}" if reason else "")
 
 
 def format_notes(status: RunStatus) -> list[str]:
-    """Return lines about lost progress, pending all-reduces, absent workers and rejected calls."""
-    lines = format_lost_progress(status)
-    for pending in status.all_reduces:
-        lines.append(f"all-reduce {pending.label}: {pending.offered} tensors, waiting for {pending.missing} more")
+    """Return lines about warnings, pending all-reduces, absent workers and rejected calls."""
+    lines = [f"warning: {text}" for text in status.warnings]
+    lines += [f"all-reduce {r.label}: {r.offered} tensors, waiting for {r.missing} more" for r in status.all_reduces]
     present = {member.name for member in status.members}
     last_departures = {departure.name: departure for departure in status.departures if departure.name not in present}
-    for departure in last_departures.values():
-        lines.append(f"{departure.name} left {format_duration(departure.ago_s)} ago: {describe_departure(departure)}")
+    lines += [describe_departure(last, f" {format_duration(last.ago_s)} ago") for last in last_departures.values()]
     for rejection in status.rejections:
         peer = " ".join(filter(None, (rejection.name, rejection.address))) or "others"
         when = f"{rejection.count} ×, last {format_duration(rejection.ago_s)} ago"
@@ -175,23 +206,3 @@ def _format_worker_counts(status: RunStatus) -> str:
     if status.elapsed_s < 0 and status.min_workers is not None:
         text += f"; training starts with {status.min_workers}"
     return text
-
-
-def _total_steps_per_second(status: RunStatus) -> float | None:
-    """Return the combined step rate of the workers that are training, or None if no rate is known."""
-    rates = [
-        member.steps_per_second
-        for member in status.members
-        if member.steps_per_second is not None
-        and not member.done
-        and upload_state(member, status.heartbeat_s) != "silent"
-    ]
-    if not rates:
-        return None
-    return max(rates) if status.config.get("split_work") else sum(rates)  # Workers that split work take the same steps.
-
-
-def mean_loss(status: RunStatus) -> float | None:
-    """Return the mean of the workers' training losses, or None if no worker has reported a loss."""
-    losses = [m.loss for m in status.members if m.loss is not None]
-    return sum(losses) / len(losses) if losses else None

@@ -15,9 +15,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from loscar_cli.extras import require_package
-from loscar_cli.monitor.status_text import mean_loss
 from loscar_core.errors import ConfigError
-from loscar_core.server.status import RunStatus, numeric_fields
+from loscar_core.server.status import MemberStatus, RunStatus, ShareStatus, numeric_fields
 
 log = logging.getLogger("loscar")
 
@@ -112,10 +111,10 @@ class ExperimentTrackerGroup:
 
 def status_scalars(status: RunStatus) -> dict[str, float | None]:
     """Return the numeric fields of a status, named `run/FIELD`, `FIELD/WORKER` and `departures/REASON`."""
-    workers = status.members
+    entries: list[MemberStatus | ShareStatus] = [*status.members, *status.shares]
     scalars = {f"run/{name}": value for name, value in numeric_fields(status).items()}
-    scalars |= {"run/workers": len(workers), "run/loss": mean_loss(status)}
-    scalars |= {f"{field}/{w.name}": value for w in workers for field, value in numeric_fields(w).items()}
+    scalars |= {"run/workers": len(status.members)}
+    scalars |= {f"{field}/{w.name}": value for w in entries for field, value in numeric_fields(w).items()}
     return scalars | {f"departures/{reason}": count for reason, count in status.departure_counts.items()}
 
 
@@ -162,11 +161,16 @@ class WeightsAndBiases:
     def __init__(self, directory: Path, run: str) -> None:
         import wandb
 
+        id_file = directory / "wandb-id"  # Lets a restarted process continue the same run.
+        if not id_file.exists():
+            id_file.write_text(os.urandom(8).hex(), encoding="utf-8")
         try:
             self._run = wandb.init(
                 project=os.environ.get("WANDB_PROJECT") or "loscar",
                 name=os.environ.get("WANDB_NAME") or run,
                 dir=str(directory),
+                id=id_file.read_text(encoding="utf-8"),
+                resume="allow",
                 # By default it captures the terminal, and sends the command line, which may hold a join URL.
                 settings=wandb.Settings(console="off", x_disable_meta=True),
             )
@@ -176,7 +180,7 @@ class WeightsAndBiases:
         self._run.define_metric("*", step_metric="round")
 
     def settings(self, values: Mapping[str, Any]) -> None:
-        self._run.config.update(dict(values))
+        self._run.config.update(dict(values), allow_val_change=True)
 
     def scalars(self, values: Mapping[str, float], round_: int) -> None:
         self._run.log({"round": round_, **values})

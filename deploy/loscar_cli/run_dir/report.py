@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 from importlib import resources
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from loscar_cli.monitor import dashboard
 from loscar_cli.monitor.dashboard.history import DownsampledSeries, StatusHistory
+from loscar_cli.monitor.status_text import format_summary, format_title
 from loscar_cli.run_dir.reader import load_options, read_loss_curve, read_statuses, read_summary
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError, ResourceError
-from loscar_core.server.status import RunStatus
+from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_proto.system.atomic_files import write_atomic
 
 
@@ -45,7 +45,8 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
     if not statuses:
         raise ConfigError(f"{run_dir} has no metrics of a started run: there is nothing to report")
     state = _replay(statuses)
-    state["run"]["name"] = run_dir.resolve().name
+    state["run"]["name"] = format_title(replace(statuses[-1], run_name=run_dir.resolve().name, run_id=""))
+    state["gain"] = format_summary(statuses[-1])
 
     summary = read_summary(run_dir) or {}
     tiles = {}
@@ -64,21 +65,13 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
 
 def _replay(statuses: list[RunStatus]) -> dict[str, Any]:
     """Return the state that the dashboard would have after `statuses`, with run times in place of clock times."""
-    now_s = 0.0
-    history = StatusHistory(clock=lambda: now_s)
-    for previous, status in pairwise([RunStatus(), *statuses]):
-        now_s = max(now_s, status.elapsed_s)  # A run that resumes from a checkpoint goes back in run time.
-        history.add(_with_last_workers(status, previous) if status.phase == "finished" else status, now_s)
+    history = StatusHistory()
+    members: dict[str, MemberStatus] = {}
+    for status in statuses:
+        # A finished run also shows the workers that have left since its last round.
+        members = (members if status.phase == "finished" else {}) | {m.name: m for m in status.members}
+        history.add(replace(status, members=tuple(members.values())), status.elapsed_s)
     return history.since(0)
-
-
-def _with_last_workers(final: RunStatus, previous: RunStatus) -> RunStatus:
-    """Return the status of a finished run with the workers that have left since the `previous` status."""
-    members = {member.name: member for member in previous.members}
-    for member in final.members:
-        # The final round has hardly any steps, so it distorts the shares of the work.
-        members[member.name] = replace(member, work_fraction=members.get(member.name, member).work_fraction)
-    return replace(final, members=tuple(members.values()))
 
 
 def _render_page(state: dict[str, Any]) -> str:

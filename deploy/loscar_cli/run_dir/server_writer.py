@@ -9,9 +9,13 @@ import os
 from argparse import Namespace
 from dataclasses import replace
 
+from loscar_cli.monitor.trackers import open_trackers
+from loscar_cli.run_dir.reader import load_options, read_statuses
+from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.summary import build_summary
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import ResourceError
+from loscar_core.errors import ConfigError, LoscarError, ResourceError
+from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_server.service import ParameterService
@@ -19,6 +23,7 @@ from loscar_server.service import ParameterService
 log = logging.getLogger("loscar")
 
 STATUS_INTERVAL_S = 1.0
+MAX_FINAL_EVALUATION_S = 3600.0
 
 
 class ServerRunWriter:
@@ -37,24 +42,59 @@ class ServerRunWriter:
         if self._run_dir.metrics.exists():  # A crash may have left an incomplete last line.
             os.truncate(self._run_dir.metrics, self._run_dir.metrics.read_bytes().rfind(b"\n") + 1)
         self._best_effort = BestEffortWrites(str(self._run_dir.metrics))
+        self._trackers = open_trackers(args.report_to or (), self._run_dir.path, self._run_dir.path.resolve().name)
+        self._trackers.settings(load_options(self._run_dir.path))
+        self._service: ParameterService | None = None
+        self._last_status = RunStatus()
         self._task: asyncio.Task[None] | None = None
+
+    def read_earlier_statuses(self, run_id: str) -> list[RunStatus]:
+        """Return what earlier servers have recorded of the run `run_id`, or nothing if the file is damaged."""
+        try:
+            return [status for status in read_statuses(self._run_dir.path) if status.run_id == run_id]
+        except (ConfigError, OSError) as error:
+            log.warning("the dashboard starts without the run's earlier losses: %s", error)
+            return []
 
     def start(self, service: ParameterService) -> None:
         """Start a task that appends the status every second, and saves the model and summary when the run finishes."""
+        self._service = service
         self._task = asyncio.get_running_loop().create_task(self._write_until_finished(service), name="run directory")
 
     async def finish(self, *, paused: bool) -> None:
-        """Wait until the directory is complete, or just stop writing if the run is `paused`.
+        """Wait until the directory is complete, or if the run is `paused`, only bring the report up to date.
 
         Raises:
             OSError, ResourceError: If the model or the summary cannot be written.
         """
-        if self._task is None:
+        if self._task is None or self._service is None:
             return
         if paused:
             self._task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await self._task
+        try:
+            with contextlib.suppress(asyncio.CancelledError):
+                await self._task
+        finally:
+            self._update_report(self._service.current_status())
+            self._trackers.close()
+
+    def _record(self, status: RunStatus) -> None:
+        self._last_status = status
+        with self._best_effort:
+            self._run_dir.append_metrics(status)
+        if status.elapsed_s >= 0:
+            self._trackers.record(status)
+
+    def _update_report(self, status: RunStatus) -> None:
+        """Write the report. A script may have evaluated the final model since the last recorded status."""
+        last = self._last_status
+        if (status.validation_loss, status.validation_step) != (last.validation_loss, last.validation_step):
+            self._record(status)
+        if self._last_status.elapsed_s >= 0:
+            try:
+                write_report(self._run_dir.path)
+            except (LoscarError, OSError) as error:
+                log.warning("no report was written: %s", error)
 
     async def _write_until_finished(self, service: ParameterService) -> None:
         try:
@@ -65,8 +105,7 @@ class ServerRunWriter:
                     await asyncio.wait_for(service.finished.wait(), STATUS_INTERVAL_S)
                 finished = service.finished.is_set()
                 previous, status = status, service.current_status()
-                with self._best_effort:
-                    await asyncio.to_thread(self._run_dir.append_metrics, status)
+                await asyncio.to_thread(self._record, status)
             # Include the workers that have left since the previous status.
             members = {m.name: m for m in (*previous.members, *status.members)}
             status = replace(status, members=tuple(members.values()))
@@ -83,5 +122,9 @@ class ServerRunWriter:
         except (OSError, ResourceError) as error:  # Log it now, because the server may linger for a long time.
             log.error("--output: %s", error)
             raise
-        else:
-            log.info("the run directory is %s; `loscar report` saves its dashboard", self._run_dir.path)
+        log.info("the run's model and report are in %s", self._run_dir.path)
+        # The server may linger for minutes, so the report is written now, and again once the scripts have ended.
+        await asyncio.to_thread(self._update_report, service.current_status())
+        if service.streams.by_peer:
+            await service.streams.wait_until_empty(MAX_FINAL_EVALUATION_S)
+            await asyncio.to_thread(self._update_report, service.current_status())

@@ -154,20 +154,3 @@ def format_invite_help(issuer: JoinUrlIssuer, *, first: bool = False) -> str:
 
 def _invite_command(issuer: JoinUrlIssuer) -> str:
     return shlex.join(["loscar", "invite", str(issuer.identity_path.parent.resolve())])
-
-
-def format_connection_help(listening: str, security: ServerSecurity) -> tuple[str, str]:
-    """Return the client options needed to reach the server, with placeholders for secrets, and a remark on them."""
-    if isinstance(security.token, JoinUrlIssuer):
-        return (
-            "JOIN_URL",
-            f"To print the join URL, run {_invite_command(security.token)} on the server's machine.",
-        )
-    options = [advertised_addresses(listening, None)]
-    if security.certificate is not None:
-        options += ["--tls-ca", "ca.pem"]
-    if security.token is not None:
-        options += ["--token-file", "token"]
-    is_local = is_loopback(parse_address(listening, "--listen")[0])
-    remark = "This address is reachable only from the server's machine or through a tunnel." if is_local else ""
-    return " ".join(options), remark

@@ -27,6 +27,7 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
+from loscar_core.server.accounting import Accountant
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
@@ -88,6 +89,7 @@ class ServerState:
         ending: The reasons for the end of the run and of this process.
         micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
         step_counter: The run's step count according to the members' heartbeats.
+        accountant: Keeps the workers' shares, the losses and the warnings for the run's status.
         now: Server time of the current event, in seconds.
         effects: The effects that the current event has produced so far.
     """
@@ -102,6 +104,7 @@ class ServerState:
         self.layout: Layout | None = None
         self.ending = RunEndState()
         self.step_counter = StepCounter()
+        self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker(limits)
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
@@ -127,6 +130,27 @@ class ServerState:
         return max(self.step_counter.steps, 0 if self.replica is None else self.replica.steps)
 
     @property
+    def total_steps(self) -> int | None:
+        """The step count at which the run is expected to end, or None if it is unknown."""
+        if not self.config.split_work:
+            return self.config.max_steps
+        totals = self.micro_batches.total_steps, self.accountant.account.total_steps, self.config.steps
+        return next((total for total in totals if total and total >= self.run_steps), None)
+
+    def progress(self, now: float) -> float | None:
+        """Return the completed fraction of the run, by the nearest limit; None before the start or without a limit."""
+        elapsed_s = self.handler.elapsed_s(now)
+        if elapsed_s < 0:
+            return None
+        rounds = self.replica.position.round if self.replica else 0
+        if not self.config.split_work:
+            return self.config.progress(rounds, elapsed_s, self.run_steps)
+        by_limits = self.config.progress(rounds, elapsed_s, 0)  # The script's steps override --steps.
+        if (total_steps := self.total_steps) is None:
+            return by_limits or None
+        return max(by_limits or 0.0, min(1.0, self.micro_batches.ledger.end / (total_steps * TICKS_PER_STEP)))
+
+    @property
     def has_committed_model(self) -> bool:
         """Whether the server's global model includes a committed round, or the run has finished."""
         return self.phase is ServerPhase.FINISHED or (self.replica is not None and self.replica.position.round > 0)
@@ -145,6 +169,7 @@ class ServerState:
         self.effects.append(fx.LogLine(text, is_debug=True))
 
     def warn(self, text: str) -> None:
+        self.accountant.add_warning(text)
         self.effects.append(fx.LogLine(text, is_warning=True))
 
     def send(self, member: Member, message: ServerMessage) -> None:
@@ -182,6 +207,8 @@ class ServerState:
         if member is not None:
             # The worker exits after these errors, so the final round must not wait for its return.
             exits = isinstance(error, ConfigError | DivergedError | JoinUrlRevokedError)
+            if exits:
+                self.accountant.add_warning(f"worker {member.name} was stopped: {error}")
             self.remove(member, LeaveReason.REJECTED, str(error), exits=exits)
 
     def dismiss(self, member: Member, reason: LeaveReason, detail: str) -> None:
@@ -200,6 +227,7 @@ class ServerState:
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
         self.micro_batches.on_leave(member.incarnation, self.now, may_return=may_return)
+        self.accountant.progress_rate.restart()
         self.step_counter.on_member_left(member.stats.speed.steps)
         self.handler.on_member_left(member, permanently=permanently)
 

@@ -408,6 +408,8 @@ class Training(PhaseHandler):
         while guard.notices:
             name, text = guard.notices.pop(0)
             self.server.log(text)
+            if guard.is_quarantined(name):
+                self.server.accountant.add_warning(text)
             if name in by_name:
                 self.server.send(by_name[name], LogMessage(text, is_informational=not guard.is_quarantined(name)))
         for name in guard.find_diverged():
@@ -417,6 +419,8 @@ class Training(PhaseHandler):
 
     def _report_slow_workers(self) -> None:
         """Log once for each worker that does so little of the work that it cannot speed up the run."""
+        if self.server.config.split_work:  # A worker's steps then depend on its assignments, not only on its speed.
+            return
         rates = [
             (member, member.stats.speed.steps_per_s)
             for member in self.members.workers()

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "563ecaf1adee786f57038655ff8dee78921fd5b8afb1081cb003f36913b1bf40"
+SHA256 = "277195bb579989e64ce276f815dfb750986a9efb399fa3db69c947dc6dbed6bd"

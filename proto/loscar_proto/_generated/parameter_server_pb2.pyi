@@ -352,7 +352,7 @@ class Contribution(_message.Message):
     def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
@@ -368,6 +368,7 @@ class WorkerReport(_message.Message):
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     BATCH_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     STEP_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
     steps: int
     loss: float
     idle_s: float
@@ -383,7 +384,34 @@ class WorkerReport(_message.Message):
     device: str
     batch_fingerprint: int
     step_offset: int
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ...) -> None: ...
+    work: WorkReport
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ...) -> None: ...
+
+class WorkReport(_message.Message):
+    __slots__ = ("batches", "amount", "alone_s", "total_steps", "script", "validation")
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    AMOUNT_FIELD_NUMBER: _ClassVar[int]
+    ALONE_S_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    SCRIPT_FIELD_NUMBER: _ClassVar[int]
+    VALIDATION_FIELD_NUMBER: _ClassVar[int]
+    batches: int
+    amount: float
+    alone_s: float
+    total_steps: int
+    script: str
+    validation: Validation
+    def __init__(self, batches: _Optional[int] = ..., amount: _Optional[float] = ..., alone_s: _Optional[float] = ..., total_steps: _Optional[int] = ..., script: _Optional[str] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ...) -> None: ...
+
+class Validation(_message.Message):
+    __slots__ = ("loss", "step", "is_final")
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    loss: float
+    step: int
+    is_final: bool
+    def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
 class DataAssignment(_message.Message):
     __slots__ = ("name", "length", "seed", "is_itemized", "low_watermark", "trained", "assigned", "requested")
@@ -812,7 +840,7 @@ class AllReduceResult(_message.Message):
     def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -838,6 +866,7 @@ class SavedState(_message.Message):
     PENDING_STOP_REASON_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     DROPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
@@ -849,7 +878,42 @@ class SavedState(_message.Message):
     pending_stop_reason: str
     micro_batches: MicroBatchLedger
     dropped_steps: _containers.ScalarMap[str, int]
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    account: RunAccount
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ...) -> None: ...
+
+class RunAccount(_message.Message):
+    __slots__ = ("workers", "warnings", "validation", "script", "total_steps", "outage_s")
+    WORKERS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    VALIDATION_FIELD_NUMBER: _ClassVar[int]
+    SCRIPT_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_S_FIELD_NUMBER: _ClassVar[int]
+    workers: _containers.RepeatedCompositeFieldContainer[WorkerAccount]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    validation: Validation
+    script: str
+    total_steps: int
+    outage_s: float
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerAccount, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., script: _Optional[str] = ..., total_steps: _Optional[int] = ..., outage_s: _Optional[float] = ...) -> None: ...
+
+class WorkerAccount(_message.Message):
+    __slots__ = ("name", "incarnation", "current", "earlier", "loss", "joined_s", "advanced_s")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    JOINED_S_FIELD_NUMBER: _ClassVar[int]
+    ADVANCED_S_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    incarnation: bytes
+    current: WorkReport
+    earlier: WorkReport
+    loss: float
+    joined_s: float
+    advanced_s: float
+    def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., current: _Optional[_Union[WorkReport, _Mapping]] = ..., earlier: _Optional[_Union[WorkReport, _Mapping]] = ..., loss: _Optional[float] = ..., joined_s: _Optional[float] = ..., advanced_s: _Optional[float] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
     __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down", "step_offset")

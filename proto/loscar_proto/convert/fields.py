@@ -297,6 +297,9 @@ def _bounded_list_reader(
     return read_all
 
 
+MIN_WORK_AMOUNT = 1e-6
+"""A smaller amount of work, like one that is not finite, counts as unknown."""
+
 CONVERTER = DataclassConverter(
     type_converters={
         Layout: (layout_to_pb, layout_from_pb),
@@ -326,6 +329,8 @@ CONVERTER = DataclassConverter(
         (ScriptSetting, "name"): sanitize_text,
         (ScriptSetting, "value"): sanitize_text,
         "device": sanitize_text,
+        "script": sanitize_text,
+        "amount": lambda amount: amount if MIN_WORK_AMOUNT <= amount <= MAX_COUNTER else 0.0,
         "text": sanitize_text,
         "error": sanitize_text,
         "pause_ms": sync_interval_from_pb,

@@ -11,7 +11,14 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.server import status
 from loscar_core.server.status import RunStatus
 
-_STATUS_TYPES = (RunStatus, status.MemberStatus, status.DepartureStatus, status.RejectionStatus, status.AllReduceStatus)
+_STATUS_TYPES = (
+    RunStatus,
+    status.MemberStatus,
+    status.ShareStatus,
+    status.DepartureStatus,
+    status.RejectionStatus,
+    status.AllReduceStatus,
+)
 
 
 def to_json(run_status: RunStatus) -> str:

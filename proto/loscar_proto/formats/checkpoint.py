@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from loscar_core.data.micro_batches import MicroBatchLedger
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.checkpoint import RunAccount, SavedState
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, SnapshotHeader
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -178,6 +178,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         dropped_steps=saved.dropped_steps,
         pending_stop_reason=saved.pending_stop_reason,
         micro_batches=CONVERTER.to_pb(saved.micro_batches),
+        account=CONVERTER.to_pb(saved.account),
     )
 
 
@@ -198,6 +199,7 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
         lost_progress=dict(message.lost_progress),
         dropped_steps=dict(message.dropped_steps),
         micro_batches=CONVERTER.from_pb(MicroBatchLedger, message.micro_batches),
+        account=CONVERTER.from_pb(RunAccount, message.account),
     )
 
 

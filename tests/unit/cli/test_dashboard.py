@@ -28,7 +28,6 @@ from loscar_cli.monitor.dashboard.app import Dashboard, open_dashboard
 from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.monitor.dashboard.http import MAX_CONNECTIONS
 from loscar_cli.tls.certificates import create_self_signed_certificate
-from loscar_cli.tls.join_urls import format_connection_help
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ServerSecurity
@@ -87,7 +86,9 @@ def serve_dashboard(security: ServerSecurity | None = None) -> Iterator[tuple[st
         assert dashboard is not None
 
         async def live() -> None:
-            dashboard.watch(ServerProcess(ServerOptions(run_name="shown-run", security=security)).service, loop)
+            dashboard.watch(
+                ServerProcess(ServerOptions(run_name="shown-run", security=security)).service, loop, StatusHistory()
+            )
             await asyncio.Event().wait()
 
         def run() -> None:
@@ -123,31 +124,23 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
 
     def reported() -> dict[str, Any] | None:
         state = get_state(url)
-        return state if sum(len(t["losses"]) > 1 for t in state["traces"].values()) == 2 else None
+        return state if sum(len(points) > 1 for points in state["losses"].values()) == 2 else None
 
     state = wait_until(reported, "both workers have reported losses")
     assert state["summary"]["workers"] == "2 active"
     assert all(m["cells"][state["columns"].index("device")] == "cpu" for m in state["members"])
     assert {m["name"] for m in state["members"]} == {"w0", "w1"}
-    assert all(m["activity"].startswith("computing ") for m in state["members"])
     later = wait_until(
         lambda: s if (s := get_state(url, state["sample"]))["sample"] > state["sample"] else None,
         "the dashboard has taken another sample",
     )
-    for trace in later["traces"].values():
-        assert trace["marks"]
-        assert all(point[0] > state["sample"] for points in trace.values() if points is not True for point in points)
+    assert all(point[0] > state["sample"] for points in later["losses"].values() for point in points)
     workers[1].signal(signal.SIGKILL)
     state_after_crash = wait_until(
         lambda: s if (s := get_state(url, later["sample"]))["events"] else None, "the dashboard reports the departure"
     )
-    [departure] = state_after_crash["events"]
-    assert (departure["kind"], departure["name"], departure["reason"], departure["expected"]) == (
-        "left",
-        "w1",
-        "stream-closed",
-        False,
-    )
+    [(_, _, text)] = state_after_crash["events"]
+    assert text.startswith("w1 left: the connection broke")
     address = parse_address(urlsplit(url).netloc, "test")
     with socket.create_connection(address, timeout=DEADLINE_S) as unfinished_request:
         unfinished_request.sendall(b"GET / HTTP/1.1\r\nHost:")
@@ -160,7 +153,7 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
         pass
 
 
-# --- URLs and connection help --------------------------------------------------------------------------------
+# --- URLs ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
@@ -168,23 +161,6 @@ def test_dashboard_url_does_not_use_wildcard_address(host: str) -> None:
     with open_dashboard(f"{host}:0", ServerSecurity(insecure=True)) as dashboard:
         assert dashboard is not None
         assert urlsplit(dashboard.url).hostname not in ("0.0.0.0", "::")
-
-
-def test_connection_help_lists_options_without_secrets(tmp_path: Path) -> None:
-    create_self_signed_certificate(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
-    issuer = JoinUrlIssuer(tmp_path)
-    issuer.set_addresses("a:1", "a:1")
-    options, remark = format_connection_help(
-        "0.0.0.0:1", ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)
-    )
-    assert options == "JOIN_URL"
-    assert remark.endswith(f"loscar invite {tmp_path} on the server's machine.")
-    assert format_connection_help("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path)) == (
-        "10.1.2.3:5 --tls-ca ca.pem --token-file token", ""
-    )  # fmt: skip
-    options, remark = format_connection_help("127.0.0.1:5", ServerSecurity())
-    assert options == "127.0.0.1:5"
-    assert "through a tunnel" in remark
 
 
 # --- access control -----------------------------------------------------------------------------------------
@@ -205,7 +181,17 @@ def test_state_requires_run_token() -> None:
         assert json.loads(get(url, "/state.json", Authorization="Bearer s3cret").body)["run"]["name"] == "shown-run"
 
 
-def test_join_url_grants_access_until_revoked(tmp_path: Path) -> None:
+def test_loopback_dashboard_needs_no_join_url_and_no_certificate(tmp_path: Path) -> None:
+    create_self_signed_certificate(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
+    issuer = JoinUrlIssuer(tmp_path)
+    with serve_dashboard(ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)) as (url, _):
+        assert url.startswith("http://127.0.0.1:")
+        assert get_state(url)["run"]["name"] == "shown-run"
+        assert get(url, "/state.json", Host="evil.example").status == 421
+
+
+def test_join_url_grants_access_until_revoked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("loscar_cli.monitor.dashboard.app.is_loopback", lambda _: False)
     create_self_signed_certificate(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     issuer.set_addresses("a:1", "a:1")

@@ -8,7 +8,7 @@ import re
 import signal
 from collections.abc import Sequence
 from dataclasses import fields, replace
-from types import SimpleNamespace
+from itertools import pairwise
 
 import pytest
 from paths import HARNESS
@@ -17,19 +17,19 @@ from pseudo_terminal import Terminal
 from rich.console import Console
 
 from loscar_cli import stdio  # noqa: F401  # registers "ascii_fallback"
+from loscar_cli.main import main
 from loscar_cli.monitor import display
 from loscar_cli.monitor.dashboard.history import (
     MAX_CURVE_POINTS,
     MAX_EVENTS,
     MAX_MEMBERS,
     MAX_TRACKED_WORKERS,
-    TIMELINE_SAMPLES,
     StatusHistory,
 )
 from loscar_cli.monitor.display import StatusDisplay
-from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS, format_headline, format_notes
+from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS, format_notes
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
+from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
@@ -37,7 +37,7 @@ WORKER = ["join", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
 RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)
 MEMBER = MemberStatus(
     name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, latency_s=0.5, local_steps=4,
-    overlap_steps=2, upload_state="pending", stream=1, device="cpu",
+    overlap_steps=2, device="cpu",
 )  # fmt: skip
 
 
@@ -47,6 +47,7 @@ def status_at(
     """Return the status of the run `second` seconds after its start."""
     return replace(
         RUN, progress=second / 20, eta_s=20.0 - second, elapsed_s=float(second), round=second,
+        duration_s=float(second), step=second, total_steps=20,
         members=members, departures=departures[-256:], departure_counts={"left": departed or len(departures)},
         bytes_in=2_000_000 * second, bytes_out=1_000_000 * second,
     )  # fmt: skip
@@ -55,77 +56,45 @@ def status_at(
 # --- the history --------------------------------------------------------------------------------------------
 
 
-def test_segments_hold_idle_fraction_between_two_reports() -> None:
-    history = StatusHistory()
-    for second, run_s, idle_s, merged in ((0, 0, 0, 0), (1, 1, 0.5, 2), (2, 1, 0.5, 2), (3, 3, 1, 5)):
-        history.add(
-            status_at(second, replace(MEMBER, elapsed_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second
-        )
-    assert history.since(0)["traces"]["w0"]["segments"] == [[4, 1.0, 3.0, 0.25, 3]]
-    activity = "computing 75%, waiting 25% · 3 merged in 1 min · contribution pending"
-    assert history.since(0)["members"][0]["activity"] == activity
-    assert history.since(4)["traces"]["w0"]["segments"] == []
-    assert history.since(10**9)["traces"] == history.since(0)["traces"], (
-        "a page from another process must get everything"
-    )
+def test_page_gets_only_new_points_unless_it_comes_from_another_process() -> None:
+    earlier = [replace(status_at(1, replace(MEMBER, elapsed_s=1.0, loss=3.0)), validation_loss=4.0)]
+    history = StatusHistory(earlier)
+    history.add(replace(status_at(2, replace(MEMBER, elapsed_s=2.0, loss=2.0)), validation_loss=4.0), 0.0)
+    assert history.since(1)["losses"] == {"w0": [[2, 2.0, 2.0]]}
+    assert history.since(10**9)["losses"] == {"w0": [[1, 1.0, 3.0], [2, 2.0, 2.0]]}
+    assert history.since(0)["validation_losses"] == [[1, 1.0, 4.0]]
 
 
 def test_silent_worker_is_marked_silent() -> None:
     history = StatusHistory()
-    history.add(status_at(0, MEMBER), 0.0)
     history.add(status_at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)
+    assert history.since(0)["members"][0]["cells"][0] == "silent"
+
+
+def test_history_is_bounded_under_churn() -> None:
+    history = StatusHistory()
+    for second in range(3 * MAX_CURVE_POINTS):
+        passer_by = replace(MEMBER, name=f"passer-by {second}", slot=1)
+        history.add(status_at(second, replace(MEMBER, elapsed_s=second + 1.0, loss=1.0), passer_by), float(second))
     state = history.since(0)
-    assert [mark[2] for mark in state["traces"]["w0"]["marks"]] == ["pending", "silent"]
-    assert state["members"][0]["activity"] == "silent for 7 s"
+    assert len(state["losses"]) == MAX_TRACKED_WORKERS
+    assert f"passer-by {second}" in state["losses"]
+    assert len(state["events"]) == MAX_EVENTS
+    points = state["losses"]["w0"]
+    assert MAX_CURVE_POINTS / 2 <= len(points) <= MAX_CURVE_POINTS
+    assert len({b[1] - a[1] for a, b in pairwise(points)}) == 1, "even spacing"
 
 
 def test_every_departure_reason_has_description() -> None:
     assert set(DEPARTURE_REASONS) == set(LeaveReason)
 
 
-def test_history_is_bounded_under_churn() -> None:
-    history = StatusHistory(clock=lambda: 0.0)
-    departures: list[DepartureStatus] = []
-    for second in range(3 * MAX_CURVE_POINTS):
-        passer_by = replace(MEMBER, stream=second + 2, name=f"passer-by {second}", slot=1)
-        steady = replace(MEMBER, elapsed_s=second + 1.0, idle_s=0.5, loss=1.0)
-        history.add(
-            status_at(second, steady, passer_by, departures=tuple(departures[-256:]), departed=len(departures)),
-            float(second),
-        )
-        departures.append(DepartureStatus(name=passer_by.name, slot=1, reason="left"))
-    state = history.since(0)
-    assert len(state["traces"]) == MAX_TRACKED_WORKERS
-    assert f"passer-by {second}" in state["traces"]
-    assert len(state["events"]) == MAX_EVENTS
-    assert MAX_CURVE_POINTS / 2 <= len(state["traffic"]) <= MAX_CURVE_POINTS
-    trace = state["traces"]["w0"]
-    assert MAX_CURVE_POINTS / 2 <= len(trace["losses"]) <= MAX_CURVE_POINTS
-    assert len({b[1] - a[1] for a, b in zip(trace["losses"], trace["losses"][1:], strict=False)}) == 1, "even spacing"
-    assert len(trace["segments"]) == len(trace["marks"]) == TIMELINE_SAMPLES
-
-
-def test_last_loss_is_kept_after_workers_leave() -> None:
-    history = StatusHistory()
-    history.add(status_at(1, replace(MEMBER, loss=0.25)), 1.0)
-    history.add(replace(status_at(2), phase="finished"), 2.0)
-    assert history.since(0)["summary"]["loss"] == "0.25"
-
-
-def test_all_departures_between_two_polls_are_reported() -> None:
-    history = StatusHistory()
-    departures = tuple(DepartureStatus(name=f"w{i}", reason="lease-expired") for i in range(5))
-    for second, listed in enumerate(((), departures, departures)):
-        history.add(status_at(second, departures=listed), float(second))
-    assert [e["name"] for e in history.since(0)["events"] if e["kind"] == "left"] == [f"w{i}" for i in range(5)]
-
-
 def test_members_above_limit_are_counted_as_hidden() -> None:
     history = StatusHistory()
-    history.add(status_at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MAX_MEMBERS + 2))), 0.0)
+    history.add(status_at(0, *(replace(MEMBER, name=f"w{i}") for i in range(MAX_MEMBERS + 2))), 0.0)
     state = history.since(0)
     assert state["summary"]["workers"] == f"{MAX_MEMBERS + 2} active"
-    assert len(state["members"]) == len(state["traces"]) == MAX_MEMBERS
+    assert len(state["members"]) == len(state["losses"]) == MAX_MEMBERS
     assert state["hidden"] == 2
 
 
@@ -140,7 +109,6 @@ def show_on_terminal(
     monkeypatch.setattr(display, "make_console", lambda _: console)
     view = StatusDisplay(io.StringIO(), verbose=verbose)
     for status in statuses:
-        monkeypatch.setattr(display, "time", SimpleNamespace(monotonic=lambda at=status.elapsed_s: at))
         view.show(status)
     lines = console.render_lines(view._live.get_renderable(), pad=False)
     return ["".join(segment.text for segment in line) for line in lines]
@@ -150,55 +118,50 @@ def test_notes_list_each_absent_worker_once() -> None:
     back, lost = replace(MEMBER, name="back"), DepartureStatus(name="lost", reason="stream-closed", ago_s=40.0)
     failed = DepartureStatus(name="failed", reason="failed", detail="no disk", ago_s=5.0)
     departures = replace(lost, name="back"), lost, replace(lost, ago_s=20.0), failed
-    assert format_notes(replace(status_at(1, back, departures=departures), lost_progress={"w0": "it left"})) == [
-        "the final model lacks progress of worker w0: it left",
+    assert format_notes(replace(status_at(1, back, departures=departures), warnings=("the seeds differ",))) == [
+        "warning: the seeds differ",
         "lost left 20 s ago: the connection broke, or the process died; it may come back",
         "failed left 5 s ago: it reported an error (no disk)",
     ]
 
 
 def test_default_view_shows_summary_without_protocol_details(monkeypatch: pytest.MonkeyPatch) -> None:
-    fast = replace(MEMBER, device="A100-SXM4-80GB", steps=12_000, steps_per_second=30.0, work_fraction=0.75, loss=0.5)
-    slow = replace(MEMBER, name="[w2]", stream=3, steps=4000, steps_per_second=10.0, work_fraction=0.25, loss=1.5)
-    lines = show_on_terminal(monkeypatch, [status_at(9, fast), status_at(10, fast, slow)], 80, 24)
+    fast = replace(MEMBER, device="A100-SXM4-80GB", batches_per_second=30.0, loss=0.5)
+    slow = replace(MEMBER, name="[w2]", batches_per_second=10.0, loss=1.5)
+    shares = ShareStatus(name="w0", share_fraction=0.75), ShareStatus(name="[w2]", share_fraction=0.25)
+    status = replace(status_at(10, fast, slow), loss=0.75, shares=shares)
+    lines = show_on_terminal(monkeypatch, [status], 80, 24)
     assert [" ".join(line.split()) for line in lines if "━" not in line] == [
-        "run mine phase running workers 2 active",
-        "progress 50.0% time left 10 s run time 10 s",
-        "loss 1 total steps/s 40 traffic 3.0 MB/s",
-        "worker state device steps steps/s work loss idle",
-        "w0 active A100-SXM4-80GB 12,000 30 75.0% 0.5 0.0%",
-        "[w2] active cpu 4,000 10 25.0% 1.5 0.0%",
+        "run mine phase running run time 10 s",
+        "step 10 of 20 time left 10 s loss 0.75",
+        "workers 2 active",
+        "w0 75% of the batches",
+        "[w2] 25% of the batches",
+        "worker state device batches/s loss idle",
+        "w0 active A100-SXM4-80GB 30 0.5 0.0%",
+        "[w2] active cpu 10 1.5 0.0%",
     ]
 
 
-def test_pipe_gets_new_events_and_periodic_progress_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    earlier = DepartureStatus(name="earlier", reason="left", ago_s=30.0)
+def test_pipe_gets_events_and_periodic_progress_lines() -> None:
+    w0, w1 = replace(MEMBER, elapsed_s=1.0), replace(MEMBER, name="w1")
     crash = DepartureStatus(name="w1", reason="stream-closed")
-    w0, w1 = replace(MEMBER, joined_ago_s=60.0), replace(MEMBER, name="w1", stream=2)
-    statuses = [status_at(0, w0, departures=(earlier,)), status_at(1, w0, w1, departures=(earlier,))]
-    statuses += [status_at(second, w0, departures=(earlier, crash)) for second in range(2, 7)]
-    departures = earlier, crash, DepartureStatus(name="w0", reason="finished")
-    statuses.append(replace(status_at(7, departures=departures), phase="finished", progress=1.0, eta_s=None))
+    statuses = [status_at(0, w0), status_at(1, w0, w1)]
+    statuses += [status_at(second, w0, departures=(crash,)) for second in range(2, 15)]
+    departures = crash, DepartureStatus(name="w0", reason="finished")
+    statuses.append(replace(status_at(20, departures=departures), phase="finished"))
     output = io.StringIO()
     with StatusDisplay(output) as view:
         for status in statuses:
-            monkeypatch.setattr(display, "time", SimpleNamespace(monotonic=lambda at=status.elapsed_s: at))
             view.show(status)
     assert output.getvalue().splitlines() == [
+        "w0 joined",
         "the run is running",
-        "progress: 0 ms elapsed, 0% done, 20 s left, 1 worker, round 0",
         "w1 joined",
         f"w1 left: {DEPARTURE_REASONS[LeaveReason.STREAM_CLOSED]}",
-        "progress: 5 s elapsed, 25% done, 15 s left, 1 worker, round 5",
+        "step 10/20  10 s left",
         "the run is finished",
-        "progress: 7 s elapsed, 100% done, round 7",
     ]
-
-
-def test_total_step_rate_excludes_silent_and_draining_workers() -> None:
-    member = replace(MEMBER, steps_per_second=12_000.0)
-    status = status_at(1, member, replace(member, done=True), replace(member, last_seen_s=60.0))
-    assert format_headline(status)["total steps/s"] == "12,000"
 
 
 @pytest.mark.parametrize("verbose", [False, True])
@@ -207,7 +170,7 @@ def test_total_step_rate_excludes_silent_and_draining_workers() -> None:
 def test_view_fits_terminal_and_counts_hidden_workers(
     monkeypatch: pytest.MonkeyPatch, workers: int, width: int, height: int, verbose: bool
 ) -> None:
-    members = [replace(MEMBER, stream=i, name=f"worker-{i}", slot=i) for i in range(workers)]
+    members = [replace(MEMBER, name=f"worker-{i}", slot=i) for i in range(workers)]
     lines = show_on_terminal(monkeypatch, [status_at(1), status_at(2, *members)], width, height, verbose=verbose)
     assert len(lines) < height
     assert "?" not in "".join(line for line in lines if "━" not in line).encode("ascii", "ascii_fallback").decode()
@@ -222,13 +185,13 @@ def test_narrow_table_drops_last_columns_unless_verbose(monkeypatch: pytest.Monk
         lines = show_on_terminal(monkeypatch, [status_at(1, MEMBER)], width, 50, verbose=verbose)
         return " ".join(line for line in lines if line.startswith("worker "))
 
-    assert headings(45, verbose=False).split() == ["worker", "state", "device", "steps", "steps/s", "work"]
+    assert headings(40, verbose=False).split() == ["worker", "state", "device", "batches/s", "loss"]
     for width in (80, 250):
         assert all(heading in headings(width, verbose=True) for heading in COLUMNS.values())
 
 
 def test_every_status_field_has_description() -> None:
-    for cls in (RunStatus, MemberStatus, DepartureStatus):
+    for cls in (RunStatus, MemberStatus, ShareStatus, DepartureStatus):
         assert all(field.metadata["text"].endswith(".") for field in fields(cls))
 
 
@@ -241,17 +204,14 @@ async def _stop(address: str) -> None:
 
 
 @pytest.mark.slow
-def test_watch_reports_server_that_stops_responding(processes: Processes) -> None:
+def test_watch_gives_up_on_a_server_that_does_not_return(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     server = processes.server("--min-workers", "2")
-    watcher = processes.loscar("status", server.address, "--watch")
-    watcher.wait_for_output("the run is waiting")
-    server.popen.kill()
-    assert watcher.wait() == 4
-    error_lines = watcher.err.strip().splitlines()
-    assert error_lines[0].startswith(
-        "loscar: the server stopped responding (the run was waiting at round 0 a moment ago): "
-    )
-    assert len(error_lines) == 2
+    monkeypatch.setattr("loscar_cli.commands.status.RECONNECT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(StatusDisplay, "show", lambda *_: server.popen.kill())
+    assert main(["status", server.address, "--watch"]) == 4
+    assert "the server stopped responding while the run was waiting at step 0: " in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -276,5 +236,5 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
     assert plain.wait() == 0
     assert "the run is finished: enough" in plain.out
     assert "\x1b" not in plain.out
-    assert re.search(r"^progress: .* elapsed, 100% done, .*round \d+$", plain.out, re.MULTILINE)
+    assert re.search(r"^Finished in ", plain.out, re.MULTILINE)
     assert workers[0].wait() == 0

@@ -212,7 +212,7 @@ def test_failing_tracker_is_dropped_and_others_continue(caplog: pytest.LogCaptur
 def test_status_scalars_include_only_numeric_fields() -> None:
     worker = MemberStatus(name="a/b", state="active", steps=2, loss=0.5, idle_fraction=0.25)
     new = replace(worker, name="new", loss=None)
-    status = RunStatus(elapsed_s=1.5, round=9, members=(worker, new), departure_counts={"left": 2})
+    status = RunStatus(elapsed_s=1.5, round=9, loss=0.5, members=(worker, new), departure_counts={"left": 2})
     scalars = status_scalars(status)
     assert (scalars["run/loss"], scalars["run/workers"], scalars["run/round"], scalars["departures/left"]) == (
         0.5,

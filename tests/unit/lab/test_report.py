@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from loscar_cli.main import main
-from loscar_cli.run_dir.reader import read_json_lines, read_summary
+from loscar_cli.run_dir.reader import read_summary
 
 NAME = '</script><script>alert("1")'
 
@@ -60,9 +60,9 @@ def test_page_contains_the_history_and_the_test_results(run_dir: Path) -> None:
     assert summary is not None
     assert (state["run"]["name"], state["run"]["phase"]) == ("first", "finished")
     assert [member["name"] for member in state["members"]] == ["w0", "w1"]
-    assert all(len(trace["losses"]) >= 3 for trace in state["traces"].values())
-    assert len(state["traffic"]) == len(read_json_lines(run_dir / "metrics.jsonl", set()))
-    assert state["events"][-1]["time"] == pytest.approx(summary["virtual_seconds"], abs=0.01)
+    assert [len(points) >= 3 for points in state["losses"].values()] == [True, True]
+    assert state["gain"].startswith("Finished in ")
+    assert state["events"][-1][1] == pytest.approx(summary["virtual_seconds"], abs=0.01)
     assert state["report"] == {
         "note": "saved report of a simulation",
         "tiles": {"test loss": f"{summary['loss']:.4f}", "test accuracy": f"{summary['accuracy']:.1%}"},
@@ -74,18 +74,17 @@ def test_workers_that_left_at_the_end_are_still_listed(run_dir: Path) -> None:
     metrics = run_dir / "metrics.jsonl"
     *earlier, last = metrics.read_text().splitlines()
     final = json.loads(last)
-    final["members"] = [{**final["members"][1], "steps": 777, "work_fraction": 0.99}]
+    final["members"] = [{**final["members"][1], "steps": 777}]
     metrics.write_text("\n".join([*earlier, json.dumps(final), ""]))
     left, stayed = report(run_dir)["members"]
     assert (left["name"], stayed["name"]) == ("w0", "w1")
     assert "777" in stayed["cells"]
-    assert stayed["work_fraction"] == json.loads(earlier[-1])["members"][1]["work_fraction"]
 
 
 def test_worker_name_cannot_inject_markup(run_dir: Path) -> None:
     metrics = run_dir / "metrics.jsonl"
     metrics.write_text(metrics.read_text().replace('"w1"', json.dumps(NAME)))
-    assert list(report(run_dir)["traces"]) == ["w0", NAME]
+    assert list(report(run_dir)["losses"]) == ["w0", NAME]
     assert (run_dir / "report.html").read_text(encoding="utf-8").count("<script") == 2
 
 

@@ -182,6 +182,8 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     if cls is m.WorkerReport:
         special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
         special["device"] = LINES
+    if cls is m.WorkReport:
+        special = {"amount": st.floats(1, 1e12), "alone_s": TIMES, "script": LINES}
     if cls is m.SnapshotHeader:
         special = {"elapsed_s": TIMES}
     if cls is m.OpenRound:

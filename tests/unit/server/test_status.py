@@ -31,10 +31,9 @@ def test_status_reflects_server_state_and_round_trips_through_json() -> None:
     first, second = status.members
     assert (first.steps, first.loss, first.idle_fraction, first.sent, first.included) == (10, None, 0.25, 3, 2)
     assert (first.device, second.device) == ("RTX 4090", "")
-    assert [m.upload_state for m in status.members] == ["complete", "pending"]
     assert (first.slot, second.slot, second.state) == (0, 1, "active")
     assert (status.phase, status.bytes_in, status.departure_counts) == ("running", 1 << 40, {"left": 1})
-    assert (status.progress, status.eta_s) == (0.25, 3 * status.elapsed_s)
+    assert (status.progress, status.step, status.total_steps) == (0.25, 10, 40)
     assert (status.departures[0].reason, status.departures[0].detail) == ("left", "enough")
 
 

@@ -24,6 +24,14 @@ class _FirstBatch:
     num_passes: int
 
 
+def _length(iterator: LoaderIterator) -> int:
+    """Return the number of batches in an epoch, or 0 if it is unknown."""
+    if not isinstance(iterator._dataset, IterableDataset):
+        with suppress(TypeError, NotImplementedError):
+            return len(iterator)
+    return 0
+
+
 class LoaderWatcher:
     """After the run has finished, makes training loaders repeat one batch, because no batch is trained anymore.
 
@@ -54,13 +62,14 @@ class LoaderWatcher:
                 return self._next_after_run(iterator, gate.loop.num_passes)
             gate.before_loading()
             batch = self._original_next(iterator)
-            gate.on_batch_loaded(batch)
+            length = _length(iterator)
+            gate.on_batch_loaded(batch, (iterator._num_yielded - 1, length) if length else None)
             return batch
 
         LoaderIterator.__next__ = next_batch  # type: ignore[method-assign, assignment]
 
     def _next_after_run(self, iterator: LoaderIterator, num_passes: int) -> Any:
-        if isinstance(iterator._dataset, IterableDataset) or not hasattr(iterator._index_sampler, "__len__"):
+        if not _length(iterator):
             return self._original_next(iterator)
         # With persistent workers, one iterator serves all epochs.
         first = self._first_batches.get(iterator) if iterator._num_yielded else None

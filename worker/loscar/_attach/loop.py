@@ -36,6 +36,9 @@ log = logging.getLogger("loscar.worker")
 POSITION_KEY = "loscar_position"
 """Key in the first parameter group of an optimizer's state dict, which holds the run's ID and the script's step."""
 
+ESTIMATE_INTERVAL_STEPS = 16
+"""Steps between two estimates of the script's length, after the first ones."""
+
 RunBackward = Callable[[float], None]
 """Runs the script's backward call, with the loss multiplied by the given factor."""
 
@@ -52,6 +55,7 @@ class ScriptHistory:
         num_questions: Number of calls of `should_compute`.
         last_question: The line of the latest such call.
         loaded_batch: What a `DataLoader` has yielded since the last pass began, or None.
+        loader_position: The index of a `DataLoader`'s latest batch and its number of batches, or None if unknown.
     """
 
     setup_stacks: list[list[Line]]
@@ -61,6 +65,7 @@ class ScriptHistory:
     num_questions: int = 0
     last_question: Line | None = None
     loaded_batch: object = None
+    loader_position: tuple[int, int] | None = None
 
 
 class Loop:
@@ -209,6 +214,7 @@ class ScriptLoop(Loop):
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)
         self._num_steps = 0  # Of the script, including those before it was resumed.
+        self._first_step = 0
         self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
         self._is_saving = False
         self._run_id = session.status.run_id
@@ -224,7 +230,7 @@ class ScriptLoop(Loop):
                 "it resumes from a checkpoint that this run did not write, so its step is unknown",
                 "start the script from its first step, from which it will skip forward",
             )
-        first_step = int(position) if run_id == self._run_id else 0
+        first_step = self._first_step = int(position) if run_id == self._run_id else 0
         splitter = self._start_splitting(first_step, {})
         self._num_steps = first_step + self._history.num_omitted_steps
         counting = (scheduler for scheduler in self._schedulers if hasattr(scheduler, "last_epoch"))
@@ -256,7 +262,17 @@ class ScriptLoop(Loop):
         self._end_watcher.stop()
         if self.splitter is not None:
             self._end_watcher.record_step()
+            self._estimate_total_steps()
         return super().on_step(optimizer)
+
+    def _estimate_total_steps(self) -> None:
+        """Extrapolate the number of steps from the positions of the script's loops, for the run's status only."""
+        assert self._session.internals.servers is not None
+        work = self._session.internals.servers.stats.work
+        steps = (work.position or 0) - self._first_step
+        if steps > 0 and (steps < ESTIMATE_INTERVAL_STEPS or steps % ESTIMATE_INTERVAL_STEPS == 0):
+            fraction = self._end_watcher.completed_fraction(self._history.loader_position)
+            work.total_steps = self._first_step + round(steps / fraction) if fraction else 0
 
     def _watch_for_end(self) -> None:
         # With --steps, the user has said that the script goes on, for example with a second loop.

@@ -121,12 +121,12 @@ class _RangeLoop:
             return None
         return cls(loop.target.id, compile(f"[{', '.join(map(ast.unparse, call.args))}]", "<range>", "eval"))
 
-    def is_last_iteration(self, frame: FrameType) -> bool | None:
-        """Return whether the loop in `frame` will not repeat, or None if that is unknown."""
+    def position(self, frame: FrameType) -> tuple[int, int] | None:
+        """Return the index of the current iteration in `frame` and the number of iterations, or None if unknown."""
         try:
-            variables = frame.f_locals
-            bounds = range(*eval(self.arguments, frame.f_globals, variables))
-            return not range(variables[self.variable] + bounds.step, bounds.stop, bounds.step)
+            bounds = range(*eval(self.arguments, frame.f_globals, frame.f_locals))
+            remaining = range(frame.f_locals[self.variable] + bounds.step, bounds.stop, bounds.step)
+            return len(bounds) - len(remaining) - 1, len(bounds)
         except Exception:
             return None
 
@@ -138,7 +138,9 @@ class _TrainingLoop:
     can_break: bool
 
     def is_last_iteration(self, frame: FrameType) -> bool | None:
-        return None if self.range_loop is None else self.range_loop.is_last_iteration(frame)
+        """Return whether the loop in `frame` will not repeat, or None if that is unknown."""
+        position = None if self.range_loop is None else self.range_loop.position(frame)
+        return None if position is None else position[0] + 1 == position[1]
 
 
 class LoopEndWatcher:
@@ -201,6 +203,24 @@ class LoopEndWatcher:
 
     def _enclosing_loops(self, frame: FrameType) -> list[_TrainingLoop]:
         return [loop for loop in self._loops.get(frame.f_code, {}).values() if _contains(loop.node, frame.f_lineno)]
+
+    def completed_fraction(self, loader_position: tuple[int, int] | None) -> float | None:
+        """Return how much of the loops around the current step is complete after it, or None if that is unknown.
+
+        Args:
+            loader_position: The index of the latest batch of a `DataLoader`, and its number of batches.
+        """
+        frames = self._training_frames(sys._getframe())
+        loops = [(loop, frame) for frame in frames for loop in reversed(self._enclosing_loops(frame))]
+        fraction = 1.0
+        for depth, (loop, frame) in enumerate(loops):
+            position = loader_position if depth == 0 and isinstance(loop.node, ast.For) else None
+            if loop.range_loop is not None:
+                position = loop.range_loop.position(frame)
+            if position is None or position[0] < 0 or loop.can_break:
+                return None
+            fraction = (position[0] + fraction) / position[1]
+        return fraction if loops else None
 
     def start(self) -> None:
         """Follow the script from the current call on, unless its loop is certain to repeat."""

@@ -143,9 +143,10 @@ class LoopGate:
         self._history.last_question = caller.f_code, caller.f_lineno
         return self.loop.should_compute(batch, caller) if isinstance(self.loop, AskingLoop) else True
 
-    def on_batch_loaded(self, batch: object) -> None:
+    def on_batch_loaded(self, batch: object, position: tuple[int, int] | None) -> None:
         if self._patches.thread_id == threading.get_ident():
             self._history.loaded_batch = batch
+            self._history.loader_position = position
 
     def before_loading(self) -> None:
         if isinstance(self.loop, AskingLoop) and self._patches.thread_id == threading.get_ident():

@@ -18,7 +18,6 @@ from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
 from loscar._attach.script_report import ATTACH_ENV_VAR, PARENT_LOCK_FILE
-from loscar._sync import progress_log
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
@@ -43,7 +42,6 @@ def attach_process() -> Callable[[], None]:
     logging.getLogger("loscar").addHandler(handler)
     logging.getLogger("loscar").propagate = False  # Otherwise a script that configures logging shows lines twice.
     logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
-    progress_log.log.disabled = True  # The parent process shows the progress of the whole run.
     joined_marker = Path(settings.pop("joined"))
     on_join = partial(_on_join, joined_marker.parent, settings.pop("final_model"))
     settings["options"]["network"] = NetworkOptions(**settings.pop("network"))

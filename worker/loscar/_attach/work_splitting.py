@@ -137,6 +137,7 @@ class WorkSplitter:
         self._min_lookahead_s = MIN_LOOKAHEAD_S
         self._num_passes = 0
         self._num_computed = 0
+        self._step_weights: list[float] = []  # The results of `begin_pass` in the current step.
         self._table.follows_micro_batches = True
 
     @property
@@ -182,7 +183,10 @@ class WorkSplitter:
             self._warn_if_inefficient()
         self._running_timer = self._compute_timer if is_own else self._skip_timer
         self._pass_started_s = self._busy_s()
-        return min(stride, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
+        self._stats.work.on_pass(batch.step, self._per_step, is_own=is_own)
+        weight = min(stride, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
+        self._step_weights[batch.index :] = [weight]
+        return weight
 
     def ignore_pass_duration(self) -> None:
         """Leave the current pass out of the speed estimates, because it does not do what its kind usually does."""
@@ -266,6 +270,9 @@ class WorkSplitter:
 
     def on_update(self, *, applies: bool) -> None:
         """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
+        self._stats.work.on_update(applies=applies)
+        if any(self._step_weights):
+            self._stats.loss_factor = len(self._step_weights) / sum(self._step_weights)
         if applies and self._running_timer is self._skip_timer:
             self._stop_timer()  # The update is no cost of skipping.
         with self._table.condition:

@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
 
 from loscar._sync.status import EngineStatus
+from loscar._sync.work_meter import WorkMeter
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.config import RunConfig
@@ -146,6 +148,8 @@ class TrainingStats:
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
         draining: Whether the worker has stopped training and waits for the end of the run.
         losses: The recent training losses.
+        loss_factor: Turns the sum of a step's backpropagated losses into the loss that the script would have alone.
+        work: Measures the worker's share of the run.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
@@ -159,6 +163,8 @@ class TrainingStats:
         self.overhead_s = 0.0
         self.draining = False
         self.losses = LossMeter()
+        self.loss_factor = 1.0
+        self.work = WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
         self.num_edits = 0
         self.batch_fingerprint = 0
         self._progress: ProgressEstimator | None = None  # Set when training starts.
@@ -221,6 +227,13 @@ class TrainingStats:
         self._last_wait_step = self.steps
         self.idle_s += waited_s
 
+    @contextmanager
+    def count_overhead(self) -> Iterator[None]:
+        """Add the duration of the block, without its waits, to `overhead_s`."""
+        started_s = self.clock() - self.idle_s
+        yield
+        self.overhead_s += self.clock() - self.idle_s - started_s
+
     def pop_waits(self) -> tuple[tuple[float, float], ...]:
         """Return the start and end, in run time, of each wait since the previous call."""
         waits, self._waits = tuple(self._waits), []
@@ -247,4 +260,5 @@ class TrainingStats:
             device=self.device,
             batch_fingerprint=self.batch_fingerprint,
             step_offset=to_run_steps(steps, status.step_offset) - steps,
+            work=self.work.make_report(),
         )

@@ -15,6 +15,7 @@ from loscar_cli.tls.join_urls import advertised_addresses
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.address import format_address, is_loopback, make_listen_error, parse_address
 from loscar_proto.rpc.auth import ServerSecurity, check_server_security
+from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")
@@ -28,7 +29,8 @@ class Dashboard:
 
     Args:
         listen: Address as HOST:PORT. Port 0 picks a free port.
-        security: Security settings of the gRPC server. The dashboard uses the same token and certificate.
+        security: Security settings of the gRPC server. The dashboard uses the same token and certificate,
+            except that on a loopback address it needs neither a join URL nor the certificate that belongs to it.
 
     Attributes:
         socket: The listening socket, which the creator must close.
@@ -41,6 +43,8 @@ class Dashboard:
 
     def __init__(self, listen: str, security: ServerSecurity) -> None:
         host, port = parse_address(listen, OPTION_FLAG)
+        if is_loopback(host) and isinstance(security.token, JoinUrlIssuer):
+            security = ServerSecurity()
         warning = check_server_security(host, security)
         if warning is not None:
             log.warning("the dashboard on %s is served %s", host, warning)
@@ -56,24 +60,20 @@ class Dashboard:
         address = advertised_addresses(format_address(host, self.socket.getsockname()[1]), None)
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
-    def watch(
-        self, service: ParameterService, loop: asyncio.AbstractEventLoop, connection_help: tuple[str, str] | None = None
-    ) -> None:
-        """Start a task on `loop`, which runs `service`, that serves the dashboard until the loop stops."""
-        self._serving = loop.create_task(
-            self._serve(service, StatusHistory(connection_help=connection_help)), name="dashboard"
-        )
+    def watch(self, service: ParameterService, loop: asyncio.AbstractEventLoop, history: StatusHistory) -> None:
+        """Start a task on `loop`, which runs `service`, that extends and serves `history` until the loop stops."""
+        self._serving = loop.create_task(self._serve(service, history), name="dashboard")
         self._serving.add_done_callback(_log_failure)
 
     async def _serve(self, service: ParameterService, history: StatusHistory) -> None:
         from loscar_cli.monitor.dashboard.http import RequestHandlers, serve_app
 
-        history.add(service.current_status(), time.monotonic())
+        history.add(service.current_status(), time.time())
         async with serve_app(RequestHandlers(history, self._token, self._local_only).app(), self.socket, self._tls):
             while True:
                 await asyncio.sleep(SAMPLE_INTERVAL_S)
                 try:
-                    history.add(service.current_status(), time.monotonic())
+                    history.add(service.current_status(), time.time())
                 except Exception as error:  # A dashboard failure must not stop the run.
                     log.warning("the dashboard could not read the run's status: %r", error)
 

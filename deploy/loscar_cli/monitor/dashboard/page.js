@@ -12,10 +12,10 @@
 
   // --- State ---
 
-  const state = { instance: "", sample: 0, now: 0, reply: null, traces: new Map(), traffic: [], events: [] };
+  const state = { instance: "", sample: 0, reply: null, losses: new Map(), validation: [], events: [] };
 
   function resetState(instance) {
-    Object.assign(state, { instance, sample: 0, reply: null, traces: new Map(), traffic: [], events: [] });
+    Object.assign(state, { instance, sample: 0, reply: null, losses: new Map(), validation: [], events: [] });
   }
 
   /** Merge a server update into the state. Return its events, or null for the first update, which is all history. */
@@ -23,21 +23,12 @@
     const first = state.sample === 0;
     state.reply = reply;
     state.sample = reply.sample;
-    state.now = reply.now_s;
-    const from = reply.now_s - reply.window_s;
-    for (const name of [...state.traces.keys()]) if (!(name in reply.traces)) state.traces.delete(name);
-    for (const [name, t] of Object.entries(reply.traces)) {
-      const old = state.traces.get(name) || { losses: [], segments: [], marks: [] };
-      state.traces.set(name, {
-        present: t.present,
-        losses: old.losses.concat(t.losses),
-        segments: old.segments.concat(t.segments).filter((s) => s[2] >= from),
-        marks: old.marks.concat(t.marks).filter((m) => m[1] >= from),
-      });
-    }
-    state.traffic.push(...reply.traffic);
-    state.events = state.events.concat(reply.events).slice(-MAX_EVENTS);
-    return first ? null : reply.events;
+    const curves = Object.entries(reply.losses);
+    state.losses = new Map(curves.map(([name, points]) => [name, (state.losses.get(name) || []).concat(points)]));
+    state.validation.push(...reply.validation_losses);
+    const events = reply.events.map(([sample, time, text]) => ({ key: `${sample} ${time} ${text}`, time, text }));
+    state.events = state.events.concat(events).slice(-MAX_EVENTS);
+    return first ? null : events;
   }
 
   // --- Polling ---
@@ -229,32 +220,26 @@
     $("pause").hidden = saved !== null;
     const { run } = state.reply;
     document.title = `${run.phase}${run.done === null ? "" : ` · ${Math.floor(100 * run.done)}%`} · LOSCAR`;
-    setText($("run-id"), `run ${run.name}`);
-    setText($("beat"), state.reply.heartbeat);
+    setText($("run-id"), run.name);
     $("progress").hidden = run.done === null;
     $("progress").value = run.done || 0;
     showSummary();
     showTiles($("run-details"), state.reply.details);
-    showLostProgress();
-    showConnectionHelp();
-    for (const part of document.querySelectorAll(".work")) part.hidden = !state.traces.size;
-    showTimelines();
-    showTestLosses();
+    showWarnings();
+    for (const part of document.querySelectorAll(".work")) part.hidden = !state.losses.size;
+    showValidationLosses();
     showLosses();
-    showTraffic();
     showWorkers();
     showEvents();
   }
 
-  const HEADLINE = ["progress", "time left", "loss", "total steps/s", "traffic", "workers"];
-
   /** Show the phase and the run time in the header, and the other values of the summary as large tiles. */
   function showSummary() {
-    const { summary } = state.reply;
-    setText($("phase"), [summary.phase, summary["run time"]].filter(Boolean).join(" · "));
-    const names = HEADLINE.filter((name) => name in summary && !(saved && name === "progress"));
-    const tiles = Object.fromEntries(names.map((name) => [saved && name === "loss" ? "training loss" : name, summary[name]]));
+    const { phase, "run time": runTime, ...tiles } = state.reply.summary;
+    setText($("phase"), [phase, runTime].filter(Boolean).join(" · "));
     showTiles($("headline"), { ...saved?.report.tiles, ...tiles });
+    $("gain").hidden = !state.reply.gain;
+    setText($("gain"), state.reply.gain);
   }
 
   function showTiles(list, tiles) {
@@ -262,137 +247,13 @@
     for (const [name, text] of Object.entries(tiles)) setText(elements.get(name).lastChild, text);
   }
 
-  function showLostProgress() {
-    const warnings = state.reply.lost_progress;
-    $("lost-progress").hidden = !warnings.length;
-    syncChildren($("lost-progress"), warnings, (text) => el("li", {}, `Warning: ${text}.`));
+  function showWarnings() {
+    const { warnings } = state.reply;
+    $("warnings").hidden = !warnings.length;
+    syncChildren($("warnings"), warnings, (text) => el("li", {}, `Warning: ${text}.`));
   }
 
   const runFinished = () => state.reply !== null && state.reply.run.phase === "finished";
-
-  /** Show the command for joining the run or, once the run has finished, for downloading its model. */
-  function showConnectionHelp() {
-    const [what, command, remark] = $("connection-help").children;
-    const [options, more] = state.reply.connection_help || ["", ""];
-    $("connection-help").hidden = !options;
-    setText(what, runFinished() ? "The run has finished. Download its model with" : "Add a worker with");
-    setText(command, runFinished() ? `loscar fetch ${options}` : `loscar join ${options} -- python train.py`);
-    setText(remark, more);
-  }
-
-  const departure = (name) => state.events.findLast((e) => e.kind === "left" && e.name === name);
-
-  /** Update the time axis and return the timelines' length in seconds, which is shorter early in a run. */
-  function timelineWindow() {
-    const first = Math.min(...[...state.traces.values()].filter((t) => t.marks.length).map((t) => t.marks[0][1]));
-    const seconds = [30, 60].find((s) => state.now - first < s) || state.reply.window_s;
-    const ago = [3, 2, 1].map((third) => (third * seconds) / 3).map((s) => (s % 60 ? `${s} s` : `${s / 60} min`));
-    const labels = [`${ago[0]} ${saved ? "before the end" : "ago"}`, ago[1], ago[2], saved ? "end" : "now"];
-    syncChildren($("ago"), labels, (text) => el("span", {}, text));
-    return seconds;
-  }
-
-  function showTimelines() {
-    const from = state.now - timelineWindow();
-    const workers = new Map(state.reply.members.map((w) => [w.name, w]));
-    const departed = [...state.traces].filter(([name, t]) => !workers.has(name) && t.marks.length).map(([name]) => name);
-    const names = [...workers.keys(), ...departed].sort(byName);
-    const elements = syncChildren($("timelines"), names, (name) =>
-      el("div", { class: "timeline" }, el("h3", {}, name), el("p"), el("canvas", { "aria-hidden": "true" })));
-    for (const name of names) {
-      const [, text, canvas] = elements.get(name).children;
-      const worker = workers.get(name);
-      const trace = state.traces.get(name) || { segments: [], marks: [] };
-      const left = worker ? null : departure(name);
-      setText(text, worker ? worker.activity : left ? `left at ${formatClock(left.time)}: ${left.reason}` : "left");
-      text.className = left && !left.expected ? "bad" : "";
-      drawTimeline(canvas, trace, from, left);
-    }
-  }
-
-  const UPPER_HEIGHT = 26;
-  const LOWER_HEIGHT = 14;
-  const GAP = 4;
-
-  function drawTimeline(canvas, trace, from, left) {
-    const width = canvas.clientWidth;
-    const height = UPPER_HEIGHT + GAP + LOWER_HEIGHT;
-    if (!width) return;
-    const scale = devicePixelRatio || 1;
-    canvas.width = Math.round(width * scale);
-    canvas.height = Math.round(height * scale);
-    const style = getComputedStyle(document.documentElement);
-    const color = (name) => style.getPropertyValue(`--${name}`).trim();
-    const c = canvas.getContext("2d");
-    c.scale(scale, scale);
-    const x = (t) => Math.round((((t - from) / (state.now - from)) * width) * scale) / scale;
-    c.fillStyle = color("off");
-    c.fillRect(0, 0, width, UPPER_HEIGHT);
-    c.fillRect(0, UPPER_HEIGHT + GAP, width, LOWER_HEIGHT);
-    const hatch = (x0, y0, w, h, ink, step, slope) => {
-      c.save();
-      c.beginPath();
-      c.rect(x0, y0, w, h);
-      c.clip();
-      c.strokeStyle = ink;
-      c.lineWidth = 2;
-      c.beginPath();
-      const first = Math.floor((x0 - h) / step) * step;
-      for (let at = first; at < x0 + w + h; at += step) {
-        c.moveTo(at, y0 + (slope > 0 ? h : 0));
-        c.lineTo(at + (slope ? h : 0), y0 + (slope > 0 ? 0 : h));
-      }
-      c.stroke();
-      c.restore();
-    };
-    for (const [, begin, end, waiting, merged] of trace.segments) {
-      const x0 = Math.max(0, x(begin));
-      const x1 = x(end);
-      c.fillStyle = color("compute");
-      c.fillRect(x0, 0, x1 - x0, UPPER_HEIGHT);
-      if (waiting > 0) {
-        c.fillStyle = color("card");
-        c.fillRect(x0, 0, x1 - x0, UPPER_HEIGHT * waiting);
-        hatch(x0, 0, x1 - x0, UPPER_HEIGHT * waiting, color("wait"), 4, 1);
-      }
-      c.fillStyle = color("merge");
-      const ticks = Math.min(merged, Math.max(1, Math.floor((x1 - x0) / 3)));
-      for (let i = 0; i < ticks; i++) c.fillRect(x0 + ((i + 0.5) / ticks) * (x1 - x0), UPPER_HEIGHT - 7, 1, 7);
-    }
-    const marks = trace.marks;
-    for (let i = 0; i < marks.length; i++) {
-      const [, at, code] = marks[i];
-      const next = i + 1 < marks.length ? marks[i + 1][1] : at + 1;
-      const x0 = Math.max(0, x(at - 1));
-      const w = Math.max(1, x(Math.min(next, at + 2) - 1) - x0);
-      const y = UPPER_HEIGHT + GAP;
-      if (code === "pending") {
-        c.fillStyle = color("pending");
-        c.fillRect(x0, y + LOWER_HEIGHT / 2 - 2, w, 4);
-      } else if (code === "complete") {
-        c.fillStyle = color("complete");
-        c.fillRect(x0, y, w, LOWER_HEIGHT);
-      } else if (code === "arriving") {
-        hatch(x0, y, w, LOWER_HEIGHT, color("arriving"), 3, 0);
-      } else if (code === "joining" || code === "suspended") {
-        hatch(x0, y, w, LOWER_HEIGHT, color("inactive"), 6, -1);
-      } else if (code === "silent") {
-        c.fillStyle = color("silent");
-        for (let d = x0; d < x0 + w; d += 4) c.fillRect(d, y + LOWER_HEIGHT / 2 - 1, 2, 2);
-      }
-    }
-    if (left && left.at_s >= from) {
-      const at = Math.min(width - 6, Math.max(6, x(left.at_s)));
-      c.strokeStyle = color(left.expected ? "text" : "bad");
-      c.lineWidth = 2.5;
-      c.beginPath();
-      c.moveTo(at - 5, height / 2 - 5);
-      c.lineTo(at + 5, height / 2 + 5);
-      c.moveTo(at + 5, height / 2 - 5);
-      c.lineTo(at - 5, height / 2 + 5);
-      c.stroke();
-    }
-  }
 
   // --- Charts ---
 
@@ -429,7 +290,7 @@
   }
 
   /** Draw series of [x, y] points with a legend. The pointer and the arrow keys move a cursor that shows values. */
-  function chart(container, label, series, options) {
+  function chart(container, label, series) {
     let view = container.view;
     if (!view) {
       view = container.view = {
@@ -455,11 +316,11 @@
         container.draw();
       });
     }
-    container.draw = () => drawChart(view, label, series, options);
+    container.draw = () => drawChart(view, label, series);
     container.draw();
   }
 
-  function drawChart(view, label, series, options) {
+  function drawChart(view, label, series) {
     const { svg } = view;
     // Number each series once, so that it keeps its color, dash pattern and marker between updates.
     view.numbers = view.numbers || new Map();
@@ -486,11 +347,11 @@
     const minOf = (values) => values.reduce((a, b) => Math.min(a, b));
     const maxOf = (values) => values.reduce((a, b) => Math.max(a, b));
     const [x0, x1] = [minOf(xs), Math.max(maxOf(xs), minOf(xs) + 1)];
-    const bottom = options.zero ? 0 : minOf(ys);
+    const bottom = minOf(ys);
     const top = Math.max(maxOf(ys), bottom + Math.abs(bottom) * 1e-3 + 1e-9);
     const margin = (top - bottom) * 0.05;
-    const log = options.log && minOf(ys) > 0 && top > 10 * bottom;
-    const [y0, y1] = log ? [bottom / 1.15, top * 1.15] : [options.zero ? 0 : bottom - margin, top + margin];
+    const log = minOf(ys) > 0 && top > 10 * bottom;
+    const [y0, y1] = log ? [bottom / 1.15, top * 1.15] : [bottom - margin, top + margin];
     const lines = log ? logTicks(y0, y1) : ticks(y0, y1, 4);
     const texts = lines.map((v) => compact.format(Number(v.toPrecision(6))));
     const box = { left: 14 + 7 * maxOf(texts.map((t) => t.length)), right: width - 16, top: 10, bottom: height - 24 };
@@ -539,45 +400,34 @@
     for (const s of drawn) setText(key.get(s.name).lastChild, `${s.name} ${compact.format(s.points.at(-1)[1])}${s.note || ""}`);
   }
 
-  function showTestLosses() {
-    const points = saved ? saved.report.test_losses : [];
-    $("test-loss-card").hidden = !points.length;
-    if (points.length) chart($("test-loss"), "Test loss over run time", [{ name: "test loss", points }], { log: true });
+  function showValidationLosses() {
+    const series = [
+      { name: "validation loss", points: state.validation.map((p) => [p[1], p[2]]) },
+      { name: "test loss", points: saved ? saved.report.test_losses : [] },
+    ];
+    $("validation-card").hidden = !series.some((s) => s.points.length);
+    if (!$("validation-card").hidden) chart($("validation"), "Validation loss over run time", series);
   }
 
   function showLosses() {
-    const series = [...state.traces]
-      .map(([name, t]) => ({ name, points: t.losses.map((p) => [p[1], p[2]]), note: t.present ? "" : " (left)" }))
+    const note = (name) => (runFinished() || state.reply.members.some((m) => m.name === name) ? "" : " (left)");
+    const series = [...state.losses]
+      .map(([name, points]) => ({ name, points: points.map((p) => [p[1], p[2]]), note: note(name) }))
       .sort((a, b) => byName(a.name, b.name));
-    chart($("loss"), "Training loss by worker over run time", series, { log: true });
-  }
-
-  function showTraffic() {
-    // A point is [sample, time, bytes in, bytes out, run time]. Plot over run time, like the loss.
-    const rate = (column) => state.traffic.slice(1).flatMap((p, i) => {
-      const before = state.traffic[i];
-      if (p[4] <= before[4]) return []; // The run has not started, or its clock has stopped.
-      return [[p[4], (p[column] - before[column]) / Math.max(0.1, p[1] - before[1])]];
-    });
-    chart($("traffic"), "Traffic in bytes per second over run time", [
-      { name: "from workers", points: rate(2) }, { name: "to workers", points: rate(3) },
-    ], { zero: true });
+    chart($("loss"), "Training loss by worker over run time", series);
   }
 
   function showWorkers() {
     const { columns, num_summary_columns: split, members, hidden } = state.reply;
-    const rows = showTable($("workers"), 0, split);
+    showTable($("workers"), 0, split);
     showTable($("links"), split, columns.length);
-    for (const m of members) {
-      rows.get(m.name).querySelector("[data-label=work]").style.setProperty("--share", `${100 * m.work_fraction}%`);
-    }
     $("no-workers").hidden = members.length > 0;
     $("workers-note").hidden = !members.length;
     $("hidden-workers").hidden = !hidden;
     setText($("hidden-workers"), `${hidden} more workers are not shown.`);
   }
 
-  /** Fill `table` with the columns from `start` up to `end`. Return a map from worker name to row. */
+  /** Fill `table` with the columns from `start` up to `end`. */
   function showTable(table, start, end) {
     const headings = state.reply.columns.slice(start, end);
     const members = [...state.reply.members].sort((a, b) => byName(a.name, b.name));
@@ -591,16 +441,13 @@
       m.cells.slice(start, end).forEach((text, i) => setText(cells[i + 1].firstChild, text));
     }
     table.parentElement.hidden = !members.length;
-    return rows;
   }
 
   function showEvents() {
     const shown = state.events.slice(-MAX_EVENTS_SHOWN).reverse();
-    for (const e of shown) e.key = e.key || `${e.time} ${e.text}`;
     syncChildren($("events"), shown.map((e) => e.key), (key) => {
       const e = shown.find((event) => event.key === key);
-      const text = el("span", { class: e.kind === "left" && !e.expected ? "bad" : "" }, e.text,
-        el("span", { class: "muted" }, ` · round ${e.round}`));
+      const text = el("span", {}, e.text);
       const datetime = saved ? `${Math.round(Math.max(0, e.time))}s` : new Date(e.time * 1000).toISOString();
       return el("li", {}, el("time", { datetime }, formatClock(e.time)), text);
     });
@@ -609,13 +456,11 @@
     setText($("older"), `${older} older events are not shown; loscar server --event-log keeps all of them in a file.`);
   }
 
-  $("protocol").addEventListener("toggle", () => state.reply && showTimelines()); // A hidden canvas is not drawn.
   let resizeFrame = 0;
   addEventListener("resize", () => {
     cancelAnimationFrame(resizeFrame);
     resizeFrame = requestAnimationFrame(() => state.reply && !$("page").hidden && show());
   });
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => state.reply && show());
   if (saved) {
     applyUpdate(saved);
     show();

@@ -1,0 +1,165 @@
+"""Keeps the account that a run shows to its user: who did the work, what that gained, the losses and the warnings.
+
+Nothing here affects training. The workers' counters are cumulative, so a server that resumes from an older checkpoint
+catches up with their next heartbeats.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import replace
+from typing import NamedTuple
+
+from loscar_core.protocol.checkpoint import RunAccount, WorkerAccount
+from loscar_core.protocol.messages import WorkerReport, WorkReport
+
+MAX_ACCOUNTS = 1024
+MAX_WARNINGS = 16
+LOSS_WINDOW_BATCHES = 16
+CURRENT_LOSS_S = 10.0
+"""A worker's loss counts for the run if it is at most this much older than the latest loss."""
+
+MIN_RATE_WINDOW_S = 6.0
+"""Shortest time over which a rate is measured, because progress arrives only with heartbeats."""
+
+MIN_SAVED_FRACTION = 0.05
+"""A saving below this fraction of the run's duration is within the error of the estimate."""
+
+MIN_JUDGED_S = 30.0
+MIN_JUDGED_FRACTION = 0.25
+"""Until a run ends, a worker is called unhelpful only after this time and this fraction of the run's duration."""
+
+
+class Share(NamedTuple):
+    """A worker's fraction of the work, the seconds that it saved, and whether that is more than noise."""
+
+    fraction: float
+    saved_s: float | None = None
+    helps: bool | None = None
+
+
+class Gain(NamedTuple):
+    """The workers' shares by name, and the seconds that the fastest worker would need for all of their work."""
+
+    shares: dict[str, Share]
+    fastest: str = ""
+    alone_s: float | None = None
+
+
+class RecentRate:
+    """The rate at which a counter grows, over the last minute or about the last quarter of a longer run."""
+
+    def __init__(self) -> None:
+        self.per_s: float | None = None
+        self._samples: deque[tuple[float, float]] = deque(maxlen=64)
+
+    def add(self, time_s: float, count: float) -> None:
+        """Record the counter's value. The window begins when it first grows, so a script's start-up is left out."""
+        samples = self._samples
+        if samples and (count < samples[-1][1] or time_s < samples[-1][0]):
+            samples.clear()
+        if len(samples) == 1 and count == samples[0][1]:
+            samples.clear()
+        if not samples or time_s >= samples[-1][0] + max(1.0, time_s / 200):
+            samples.append((time_s, count))
+        if len(samples) > 2 and time_s >= samples[1][0] + MIN_RATE_WINDOW_S:
+            self.per_s = (count - samples[1][1]) / (time_s - samples[1][0])
+
+    def restart(self) -> None:
+        """Begin a new window. The previous rate applies until that is long enough."""
+        self._samples.clear()
+
+
+class Accountant:
+    """Updates a `RunAccount` with the workers' heartbeats.
+
+    Attributes:
+        account: The account, without its `workers`.
+        workers: The account of each worker that has trained, by name, including those that have left.
+        progress_rate: The recent growth of the run's completed fraction.
+        batch_rates: The recent batches per second of each worker in `workers`.
+    """
+
+    def __init__(self, saved: RunAccount = RunAccount()) -> None:
+        self.account = replace(saved, workers=())
+        self.workers = {worker.name: worker for worker in saved.workers}
+        self.progress_rate = RecentRate()
+        self.batch_rates: dict[str, RecentRate] = {}
+
+    def export_state(self) -> RunAccount:
+        return replace(self.account, workers=tuple(self.workers.values()))
+
+    def add_warning(self, text: str) -> None:
+        if text not in self.account.warnings:
+            self.account = replace(self.account, warnings=(*self.account.warnings, text)[-MAX_WARNINGS:])
+
+    def record(self, name: str, incarnation: bytes, report: WorkerReport, elapsed_s: float) -> None:
+        """Record a heartbeat that has arrived at the run time `elapsed_s`."""
+        work = report.work or WorkReport(batches=report.steps)
+        account = self.account
+        validation = account.validation
+        # A worker that joins late evaluates at steps that the run has passed.
+        if work.validation is not None and (validation is None or work.validation.order > validation.order):
+            validation = work.validation
+        self.account = replace(
+            account,
+            validation=validation,
+            script=account.script or work.script,
+            total_steps=work.total_steps or account.total_steps,
+            # The run's clock stops without a server, but a worker's clock does not.
+            outage_s=max(account.outage_s, report.elapsed_s - elapsed_s),
+        )
+        if work.batches and (name in self.workers or len(self.workers) < MAX_ACCOUNTS):
+            self._record_work(name, incarnation, work, report.loss, elapsed_s)
+
+    def _record_work(self, name: str, incarnation: bytes, work: WorkReport, loss: float | None, now_s: float) -> None:
+        old = self.workers.get(name) or WorkerAccount(name, joined_s=now_s)
+        if old.incarnation != incarnation or work.batches < old.current.batches:  # Another process has this name.
+            old = replace(old, incarnation=incarnation, earlier=old.total, current=WorkReport())
+            self.progress_rate.restart()
+        new = replace(old, current=WorkReport(work.batches, work.amount, work.alone_s))
+        if num_new := work.batches - old.current.batches:
+            if loss is not None and old.loss is not None:
+                weight = min(1.0, num_new / min(work.batches, LOSS_WINDOW_BATCHES))
+                loss = weight * loss + (1 - weight) * old.loss
+            new = replace(new, loss=loss if math.isfinite(loss or 0.0) else None, advanced_s=now_s)
+        self.workers[name] = new
+        self.batch_rates.setdefault(name, RecentRate()).add(now_s, new.total.batches)
+
+    @property
+    def loss(self) -> float | None:
+        """The mean of the workers' recent training losses, weighted by their batches."""
+        latest_s = max((worker.advanced_s for worker in self.workers.values()), default=0.0)
+        recent = (worker for worker in self.workers.values() if worker.advanced_s >= latest_s - CURRENT_LOSS_S)
+        losses = [(worker.loss, worker.total.batches) for worker in recent if worker.loss is not None]
+        num_batches = sum(batches for _, batches in losses)
+        return sum(loss * (batches / num_batches) for loss, batches in losses) if losses else None
+
+    def estimate_gain(self, duration_s: float, trained_steps: float | None, *, is_final: bool) -> Gain:
+        """Compare the run with its fastest worker alone, and divide the saved time among the others by their work.
+
+        Args:
+            duration_s: Seconds that the run has taken.
+            trained_steps: The script's steps that were trained, without repetitions, if the run splits its work.
+            is_final: Whether the run has finished.
+        """
+        totals = {name: worker.total for name, worker in self.workers.items()}
+        has_amounts = all(total.amount for total in totals.values())
+        amounts = {name: total.amount if has_amounts else total.batches for name, total in totals.items()}
+        all_work = sum(amounts.values())
+        shares = {name: Share(amount / all_work) for name, amount in amounts.items()}
+        paces_s = {name: total.alone_s / amounts[name] for name, total in totals.items() if total.alone_s}
+        if len(shares) < 2 or not paces_s or duration_s <= 0:
+            return Gain(shares)
+        fastest = min(paces_s, key=paces_s.__getitem__)
+        alone_s = paces_s[fastest] * (all_work if trained_steps is None else trained_steps)
+        others = {name: amount for name, amount in amounts.items() if name != fastest}
+        others_work = sum(others.values())
+        for name, amount in others.items():
+            saved_s = (alone_s - duration_s) * amount / others_work
+            helps = saved_s >= MIN_SAVED_FRACTION * duration_s
+            member_s = duration_s - self.account.outage_s - self.workers[name].joined_s
+            is_decided = helps or is_final or member_s >= max(MIN_JUDGED_S, MIN_JUDGED_FRACTION * duration_s)
+            shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None)
+        return Gain(shares, fastest, alone_s)

@@ -1,0 +1,64 @@
+"""Tests of what a run shows about an unchanged script: its losses, its length and the gain, with real processes."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+from paths import HARNESS
+from processes import DEADLINE_S, Process, Processes, free_address, status_of, wait_until
+
+from loscar_cli.run_dir.reader import read_statuses
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+SCRIPT = str(HARNESS / "timed_script.py")
+STEPS = 160
+
+
+def join(processes: Processes, address: str, name: str, pass_s: str, directory: Path) -> Process:
+    return processes.loscar("join", address, "--name", name, "--", sys.executable, SCRIPT, cwd=directory, PASS_S=pass_s)
+
+
+def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: Processes, tmp_path: Path) -> None:
+    accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+    output, address, dashboard = tmp_path / "run", free_address(), free_address()
+    flags = ["--split-work", "--min-workers", "2", "--checkpoint-dir", str(output / "checkpoints"), "--resume"]
+    flags += ["--output", str(output), "--dashboard", dashboard, "--report-to", "tensorboard"]
+    server = processes.server(*flags, listen=address)
+    watcher = processes.loscar("status", address, "--watch")
+    alone = processes.python(SCRIPT, PASS_S="0.1")
+    workers = [join(processes, address, "fast", "0.1", tmp_path), join(processes, address, "slow", "0.2", tmp_path)]
+    before = wait_until(lambda: (s := status_of(address)).validation_loss and s, "the first evaluation", 120)
+    assert (before.script, before.total_steps) == ("timed_script.py", STEPS)
+    wait_until(lambda: status_of(address).step >= 45, "the second evaluation")
+
+    server.signal(signal.SIGTERM)
+    assert server.wait() == 143
+    assert "Reached step " in (output / "report.html").read_text(encoding="utf-8")
+    watcher.wait_for_output("the server is not responding")
+    server = processes.server(*flags, listen=address)
+    with urlopen(f"http://{dashboard}/state.json", timeout=DEADLINE_S) as reply:
+        assert json.load(reply)["validation_losses"][0][2] == before.validation_loss
+
+    assert [process.wait(120) for process in (alone, *workers, watcher)] == [0] * 4
+    assert "fast alone would need about" in watcher.out
+    server.signal(signal.SIGINT)
+    assert server.wait() == 0
+    final = read_statuses(output)[-1]
+    assert final.alone_s == pytest.approx(float(alone.out.split()[0]), rel=0.15)
+    assert [share.name for share in final.shares] == ["fast", "slow"]
+    assert final.shares[0].share_fraction == pytest.approx(2 / 3, abs=0.1)
+    last_loss = next(float(line.split()[1]) for line in workers[0].out.splitlines() if line[:1].isdigit())
+    assert (final.validation_loss, final.validation_step) == (pytest.approx(last_loss), None)
+    assert final.loss == pytest.approx(last_loss, rel=0.3)
+    assert "(final model)" in (output / "report.html").read_text(encoding="utf-8")
+    assert processes.loscar("report", str(output)).wait() == 0
+    events = accumulator.EventAccumulator(str(output / "tensorboard")).Reload()
+    losses = [point.value for point in events.Scalars("run/validation_loss")]
+    assert (losses[0], losses[-1]) == pytest.approx((before.validation_loss, last_loss))
+    assert {"run/loss", "run/speedup", "run/alone_s", "share_fraction/slow"} <= set(events.Tags()["scalars"])
