@@ -167,6 +167,16 @@ class MicroBatchScheduler:
         """Number of equal parts of a step that begin and end at a micro-batch in every connected loop."""
         return math.gcd(*(w.cells_per_step for w in self.workers.values() if w.disconnected_s is None)) or 1
 
+    def ledger_at(self, steps: int) -> MicroBatchLedger:
+        """Return the ledger of a model that contains `steps` of the script's steps, whatever was trained since."""
+        ledger, stop = self.ledger, steps * TICKS_PER_STEP
+        unreported = [(ledger.end, stop)] if len(self.workers) == 1 and ledger.end < stop else []
+        done = subtract_ranges(merge_ranges([*ledger.done, *unreported]), [(stop, MAX_TICK)])
+        per_step = 1 if self._last_report is None else self._last_report.per_step
+        num_undone = round((total_length(ledger.done) - total_length(done)) * per_step / TICKS_PER_STEP)
+        num_trained = max(0, ledger.num_trained - num_undone)
+        return replace(ledger, done=tuple(done), position=min(ledger.position, stop), num_trained=num_trained)
+
     def shares(self) -> dict[bytes, float]:
         """Return each connected worker's fraction of the recent assignments, by incarnation."""
         ticks: Counter[bytes] = Counter()

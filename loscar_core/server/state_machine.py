@@ -161,7 +161,7 @@ class ServerStateMachine(ServerState):
                 else self.ending.stop_request.reason,
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
-                micro_batches=self.micro_batches.ledger,
+                micro_batches=self.micro_batches.ledger if is_finished else self.micro_batches.ledger_at(replica.steps),
                 account=self.accountant.export_state(),
             )
 

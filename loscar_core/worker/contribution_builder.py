@@ -32,6 +32,7 @@ class ContributionBuilder:
         message_bytes: Approximate size of one message, which the connection adapts to its bandwidth.
         bytes_up: Payload bytes of all contributions, including those from before the worker was resumed.
         loss, num_edits: The values of these fields in the next contribution.
+        script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
     def __init__(self, layout: Layout, message_bytes: int, bytes_up: int = 0) -> None:
@@ -43,6 +44,7 @@ class ContributionBuilder:
         self.bytes_up = bytes_up
         self.loss: float | None = None
         self.num_edits = 0
+        self.script_steps: list[int] = []
 
     def build(
         self,
@@ -64,6 +66,9 @@ class ContributionBuilder:
         """
         plan = open_round.plan
         sent_steps = total_steps - self.unsent_steps.steps_left_after(plan.count, total_steps)
+        run_steps = to_run_steps(sent_steps, self.run_steps.offset)
+        if 0 < sent_steps <= len(self.script_steps):
+            run_steps = self.script_steps[sent_steps - 1]
         try:
             record = open_round.contribute(
                 self._progress(open_round, replica, values),
@@ -74,7 +79,7 @@ class ContributionBuilder:
                 total_steps=total_steps,
                 update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
                 samples_per_step=samples_per_step,
-                run_steps=0 if values is None else to_run_steps(sent_steps, self.run_steps.offset),
+                run_steps=0 if values is None else run_steps,
                 missed_steps=self.run_steps.missed,
                 message_bytes=self.message_bytes,
             )

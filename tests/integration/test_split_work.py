@@ -304,14 +304,15 @@ def test_worker_is_stopped_if_the_batches_drift_apart_and_other_settings_are_rep
 ) -> None:
     server = processes.server("--min-workers", "2", "--split-work")
     workers = [
-        start_small_script(processes, server, tmp_path, *words) for words in (("a", "0.01", "60"), ("b", "0.02", "60"))
+        start_small_script(processes, server, tmp_path, *words) for words in (("a", "0.01", "60"), ("b", "0.01", "60"))
     ]
     codes = [worker.wait(WORKER_DEADLINE_S) for worker in workers]
     assert sorted(codes) == [0, ConfigError.exit_code]
     stopped = workers[codes.index(ConfigError.exit_code)]
     assert re.search(r"reads different batches from step \d+ on.*should_compute", stopped.err)
-    assert re.search(r"the optimizer's lr is 0.0[12] instead of 0.0[12]", stopped.err)
-    assert re.search(r"argument 2 is 0.0[12] instead of 0.0[12]", server.err)
+    assert "change the setting" not in stopped.err
+    for process in (server, *workers):
+        assert re.search(r"argument 1 is [ab] instead of [ab]", process.err)
 
 
 @pytest.mark.slow

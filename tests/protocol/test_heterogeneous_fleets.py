@@ -64,11 +64,9 @@ def test_different_batch_sizes_learn_as_well_as_the_better_machine(optimizer: st
     assert together <= 1.01 * min(large, small)
 
 
-def test_plain_mean_is_diluted_by_a_slow_worker_and_logs_a_warning() -> None:
+def test_plain_mean_is_diluted_by_a_slow_worker() -> None:
     run = FaultyFleet(task(), [1, 0.1], config={"aggregation": Aggregation.MEAN})
     assert run.loss() > 1.2 * loss_alone()
-    [line] = run.logged("worker w1 takes")
-    assert "slows down learning" in line
 
 
 @pytest.mark.slow

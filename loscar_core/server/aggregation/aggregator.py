@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.inclusion_table import InclusionEntry
@@ -47,6 +48,8 @@ class Aggregator:
     def reset_tuner(self) -> None:
         """Restart the auto-tuning of round size and frequency from its last settings, because the workers changed."""
         num_parameters, last_plan = self.replica.vector.size, self.replica.history.last_regular_plan()
+        if self.config.split_work and last_plan is not None and last_plan.wire_dtype is WireDtype.FLOAT32:
+            last_plan = None  # The rounds of a lone worker would be far too large for a real link.
         self.tuner = AutoTuner(self.config, num_parameters, self.limits.sizes, last_plan)
 
     def set_open_round(self, current: RoundAccumulator, now: float) -> None:

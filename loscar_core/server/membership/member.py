@@ -88,7 +88,6 @@ REPLICATION_TRANSITIONS: dict[ReplicationState, set[ReplicationState]] = {
 class OneTimeWarning(Enum):
     """A log message that appears at most once per member."""
 
-    SLOW_STEPS = auto()
     DELAYS_ROUNDS = auto()
     STOP_DENIED = auto()
     BATCHES = auto()
@@ -310,6 +309,11 @@ class Member:
         self.worker_id = worker_id_of(self.incarnation)
         self.stats.joined_s = self.last_seen_s
         self.replication.partial_snapshot = self.stats._partial_snapshot = self.hello.partial_snapshot
+
+    @property
+    def is_first_and_local(self) -> bool:
+        """Whether this is the first worker, on the server's machine. Tunnels make later workers look local too."""
+        return self.slot == 0 and self.caller.address in ("127.0.0.1", "::1")
 
     @property
     def is_ready(self) -> bool:

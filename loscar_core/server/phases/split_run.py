@@ -21,6 +21,9 @@ NUM_DIFFERING_STEPS = 3
 
 MAX_REPORTED_DIFFERENCES = 8
 
+TRAINING_SETTINGS = "the optimizer", "the scheduler", "the trainer"
+"""Prefixes of the settings that certainly change the training. Others, such as arguments, may only be paths."""
+
 HUNG_STEP_FACTOR = 4.0
 """A loop is not considered hung before it has stood still for this many times the duration of a computed step."""
 
@@ -49,7 +52,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     reference = next(other for other in scheduler.workers.values() if other.disconnected_s is None)
     if reference is not worker:
         if is_new:
-            _warn_about_settings(server, worker, reference)
+            _compare_settings(server, worker, reference)
         _require_same_loop(worker, reference)
 
     assignment = scheduler.assign(member.incarnation, server.now)
@@ -72,8 +75,8 @@ def _loss_of_others(server: ServerState, member: Member, shares: dict[bytes, flo
     return total / total_share if total_share and isfinite(total / total_share) else None
 
 
-def _warn_about_settings(server: ServerState, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
-    """Warn the server's and both workers' logs if a joining script has other settings than the reference."""
+def _compare_settings(server: ServerState, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
+    """Raise ConfigError if a joining script trains in another way, and warn both workers of other differences."""
     ours, theirs = worker.settings, reference.settings
     # A setting that one worker cannot determine is left out, but an argument may be missing on purpose.
     names = [name for name in ours | theirs if (name in ours and name in theirs) or name.startswith("argument ")]
@@ -82,6 +85,11 @@ def _warn_about_settings(server: ServerState, worker: ScheduledWorker, reference
         for name in names
         if ours and theirs and ours.get(name) != theirs.get(name)
     ]
+    if any(difference.startswith(TRAINING_SETTINGS) for difference in differences):
+        raise ConfigError(
+            f"cannot split the work with worker {reference.name}: {'; '.join(differences[:MAX_REPORTED_DIFFERENCES])}. "
+            "Use the same command on all machines"
+        )
     for difference in differences[:MAX_REPORTED_DIFFERENCES]:
         text = f"worker {worker.name} differs from worker {reference.name}: {difference}"
         server.warn(text)
@@ -103,8 +111,8 @@ def _require_same_loop(worker: ScheduledWorker, reference: ScheduledWorker) -> N
     own, other = pairs[-1]
     if all(_have_different_sizes(*pair) for pair in pairs):
         raise ConfigError(
-            f"{prefix} has {own.num_samples} samples in step {own.step + 1} instead of {other.num_samples}. The batch "
-            "size times the gradient accumulation must be equal on all machines"
+            f"{prefix} has {own.num_samples} samples in step {own.step + 1} instead of {other.num_samples}. Use the "
+            "same batch size and accumulation on all machines, or at least the same product of the two"
         )
     if all(_have_different_batches(*pair) for pair in pairs):
         raise ConfigError(
@@ -130,7 +138,9 @@ def find_reason_to_end(server: ServerState) -> str | None:
     hung = []
     for member in server.members.workers():
         worker = server.micro_batches.workers.get(member.incarnation)
-        if member.stats.report.done or (worker is not None and not server.micro_batches.has_work_left(worker)):
+        is_downloading = worker is None and not member.hello.has_model_state and server.micro_batches.loop_end > 0
+        has_no_work = is_downloading or (worker is not None and not server.micro_batches.has_work_left(worker))
+        if member.stats.report.done or has_no_work:
             continue
         if worker is None:
             return None

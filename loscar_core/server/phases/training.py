@@ -48,11 +48,6 @@ from loscar_core.server.traffic_estimate import TrafficEstimator
 MIN_LATE_WORKER_WAIT_S = 10.0
 """Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""
 
-SLOW_WORKER_SPEED_FRACTION = 0.15
-"""The log names workers whose speed is below this fraction of the fastest worker's."""
-
-SPEED_CHECK_INTERVAL_S = 10.0
-
 MIN_LOGGED_DROP_FRACTION = 0.1
 """Dropped steps are logged if they are this fraction of the worker's total, so that a bad link cannot flood the log."""
 
@@ -115,7 +110,6 @@ class Training(PhaseHandler):
         self._traffic = TrafficEstimator()
         self._has_postponed_buckets = False
         self._has_reported_counts = False
-        self._speed_check_s = server.now + SPEED_CHECK_INTERVAL_S
 
         # The server changes last, so that an error above leaves it in a phase that fits its handler.
         # Members need a new welcome if the term or the configuration changes.
@@ -271,8 +265,23 @@ class Training(PhaseHandler):
         elif self.server.phase is ServerPhase.RUNNING:
             if self._has_training_worker():
                 self.clock.start(self.now)
+            self._end_lone_pause_if_needed()
             self._advance_rounds()
             self.stragglers.end_overdue_stragglers(self.now)
+
+    def _end_lone_pause_if_needed(self) -> None:
+        """Ask a lone worker for its progress at once if another worker has joined, or the run is about to end."""
+        aggregator = self.aggregator
+        is_needed = len(self.members) > 1 or self.server.ending.stop_reason is not None
+        if (
+            aggregator.has_lone_worker
+            and is_needed
+            and self.now < aggregator.pause_end_s
+            and not aggregator.is_final_round
+        ):
+            aggregator.tuner.pause_s = 0.0
+            aggregator.pause_end_s = self.now
+            self._announce()
 
     def _start(self) -> None:
         """Open the first round on this server if enough members are ready."""
@@ -300,7 +309,9 @@ class Training(PhaseHandler):
         has_residual = self.aggregator.residual_lost_round < last_round
         elapsed_s = self.elapsed_s(self.now)
         self.server.emit(fx.RunStarted(replica.position, len(workers), elapsed_s, has_residual, async_applied))
-        self.aggregator.wait_for_previous_members(elapsed_s, self.now)
+        # Restarted scripts train again whatever the checkpoint lacks, so their predecessors have nothing to add.
+        if not self.server.config.split_work or any(member.hello.has_model_state for member in workers):
+            self.aggregator.wait_for_previous_members(elapsed_s, self.now)
         self._open(plan)
         self._announce()
         self._log_density_mismatch(replica.vector.size)
@@ -416,28 +427,6 @@ class Training(PhaseHandler):
             if name in by_name:
                 text = f"worker {name} has diverged: its large updates keep making its loss much worse"
                 self.server.reject_peer(by_name[name].peer, DivergedError(text))
-
-    def _report_slow_workers(self) -> None:
-        """Log once for each worker that does so little of the work that it cannot speed up the run."""
-        if self.server.config.split_work:  # A worker's steps then depend on its assignments, not only on its speed.
-            return
-        rates = [
-            (member, member.stats.speed.steps_per_s)
-            for member in self.members.workers()
-            if not member.stats.report.done
-        ]
-        fastest = max((rate or 0.0 for _, rate in rates), default=0.0)
-        for member, rate in rates:
-            if (
-                rate is not None
-                and rate < SLOW_WORKER_SPEED_FRACTION * fastest
-                and member.should_warn_once(OneTimeWarning.SLOW_STEPS)
-            ):
-                adaptive = self.aggregator.weighting.aggregation is Aggregation.ADAPTIVE
-                effect = "its updates get little weight" if adaptive else "with equal weights it slows down learning"
-                self.server.log(
-                    f"worker {member.name} takes {rate:.3g} steps/s and the fastest worker {fastest:.3g}; {effect}"
-                )
 
     @property
     def _has_final_round(self) -> bool:
@@ -606,9 +595,6 @@ class Training(PhaseHandler):
         if (estimate := self._traffic.on_commit(plan, num_bytes, duration_s, len(self.members.by_peer))) is not None:
             server.log(estimate)
         self._handle_faulty_workers()
-        if self.now >= self._speed_check_s:
-            self._speed_check_s = self.now + SPEED_CHECK_INTERVAL_S
-            self._report_slow_workers()
         self._open(next_plan)
         for straggler in self.stragglers.connected:
             self._serve_straggler(straggler)

@@ -32,6 +32,7 @@ from loscar_core.protocol.round_plan import (
 from loscar_core.selection.selectors import Indexer
 from loscar_core.server.aggregation.accumulator import RoundAccumulator, WeightFn
 from loscar_core.server.aggregation.aggregator import Aggregator
+from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.aggregation.divergence_guard import Verdict
 from loscar_core.server.aggregation.rare_rows import RowIndex
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
@@ -45,6 +46,9 @@ from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 
 ROUND_RATE_MARGIN = 2.0
 """Factor by which the recent rate of rounds may exceed the run's average rate."""
+
+LONE_WORKER_PAUSE_S = 5.0
+"""Time between the rounds of a lone worker, which only keep the checkpoints and downloads current."""
 
 
 class _ArrayCopy(NamedTuple):
@@ -67,6 +71,7 @@ class SyncAggregator(Aggregator):
         disconnected: Workers that have dropped out of the rounds and may return.
         late_members: Active members whose contribution to the last committed round was incomplete.
         weighting: Chooses the weights of all contributions, including those of stragglers.
+        has_lone_worker: Whether the latest plan is for a run that splits work, but has only its first, local worker.
     """
 
     def __init__(
@@ -84,6 +89,7 @@ class SyncAggregator(Aggregator):
         self.barrier: RoundBarrier | None = None
         self.disconnected = DisconnectedWorkers(limits.recovery_timeout_s)
         self.late_members: list[Member] = []
+        self.has_lone_worker = False
         needs_residual = residual is not None or config.wire_dtype is not WireDtype.FLOAT32
         self.residual = self._allocate_residual() if needs_residual else None
         if self.residual is not None and residual is not None:
@@ -111,9 +117,24 @@ class SyncAggregator(Aggregator):
         if plans and plans[-1].kind is RoundKind.FINAL:
             is_complete = covers_all_coordinates(plans, num_parameters)
             return make_end_of_run_plan(round_) if is_complete else replace(plans[-1], round=round_)
+        self._choose_tuner()
         return plan_round(
             self.config, num_parameters, sizes, round_, self.tuner.count, self.tuner.wire_dtype, stopping=stopping
         )
+
+    def _choose_tuner(self) -> None:
+        """Give a lone worker rare and lossless rounds, so that it trains as fast and as well as its script alone."""
+        config, had_lone_worker = self.config, self.has_lone_worker
+        is_automatic = (config.density, config.wire_dtype, config.sync_interval_s, config.rounds) == (None,) * 4
+        is_alone = config.split_work and len(self.members) == 1 and len(self.workers_counted_in_mean()) <= 1
+        self.has_lone_worker = is_automatic and is_alone and self.members.workers()[0].is_first_and_local
+        if self.has_lone_worker:
+            size = self.replica.vector.size
+            density = self.memory_policy.final_round_count / size
+            lone = replace(config, density=density, wire_dtype=WireDtype.FLOAT32, sync_interval_s=LONE_WORKER_PAUSE_S)
+            self.tuner = AutoTuner(lone, size, self.limits.sizes)
+        elif had_lone_worker:
+            self.reset_tuner()
 
     def start_round(self, plan: RoundPlan, now: float, *, reopened: bool = False) -> None:
         """Open a round for the available members.

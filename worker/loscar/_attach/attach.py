@@ -10,18 +10,20 @@ import gc
 import logging
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+import torch
 from torch.optim import Optimizer
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
 from loscar._attach.loader_watcher import LoaderWatcher
+from loscar._attach.loop import POSITION_KEY
 from loscar._attach.loop_gate import LoopGate
 from loscar._attach.model_discovery import (
     find_model,
@@ -41,9 +43,12 @@ from loscar._torch.optimizer_hooks import pre_step_hook
 from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
+
+DRAIN_TIMEOUT_S = 20.0
+"""Seconds for which a script that ends early sends its remaining progress. Kubernetes kills a process after 30."""
 
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 """Optimizers whose models have joined from this process. Optimizers that joined together map to the same object."""
@@ -123,11 +128,27 @@ class AttachContext:
         if self._gate is not None:
             self._gate.close(error)
         run_finished = exc_type is RunFinishedExit
+        if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
+            self.send_remaining_progress()
         if self.session is not None:
             self.session.__exit__(*((None, None, None) if run_finished else (exc_type, error, traceback)))
         elif error is None:
             raise no_optimizer_step_error()
         return run_finished
+
+    def send_remaining_progress(self) -> None:
+        """Send the training that no round has collected yet before the script ends early, if its weights are finite."""
+        session = self.session
+        if session is None or session.finished or session.closed or session.internals.ranks is not None:
+            return
+        servers = session.internals.servers
+        assert servers is not None
+        with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
+            is_finite = all(values.sum(dtype=torch.float32).isfinite() for values in servers.flat_model.storages)
+            if is_finite and session.status.connected:
+                servers.primary_connection.request_heartbeat()  # It reports the last micro-batches.
+                if not session.drain(DRAIN_TIMEOUT_S):
+                    log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
 
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
@@ -228,6 +249,9 @@ class AttachContext:
             model = find_model([optimizer, *others])
             self._synced_ids = {id(p) for p in model.parameters() if p.requires_grad}
             self._step_optimizer = optimizer
+            is_resumed = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
+            tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()] if is_resumed else []
+            own_checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
             metadata = {**self._script_metadata(), **(self._options.get("metadata") or {})}
             self.session = join(self._servers, model, optimizer=optimizer, **{**self._options, "metadata": metadata})
             self.session.__enter__()
@@ -241,6 +265,13 @@ class AttachContext:
         if self._joined_marker is not None:
             self._joined_marker.write_bytes(b"")  # Also clears the exit code of an earlier, failed attempt.
         self._start_gate_if_needed(self.session, optimizer)
+        splitter = None if self._gate is None or self._gate.loop is None else self._gate.loop.splitter
+        if own_checkpoint and splitter is not None and splitter.try_take_lead():
+            log.info("continuing from the script's own checkpoint, because the server has no later one")
+            for tensor, values in own_checkpoint:  # Joining has replaced them by the older global model.
+                tensor.data.copy_(values)
+            flat_model = self.session.internals.flat_model
+            flat_model.shadow_weights.reset_to_model(flat_model.storages)
 
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""

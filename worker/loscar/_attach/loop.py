@@ -121,7 +121,8 @@ class Loop:
             raise cannot_split_error(
                 "ReduceLROnPlateau would choose different learning rates on different machines", "use a fixed schedule"
             )
-        description = describe_script(self._optimizer, self._schedulers, settings, is_resumed=first_step > 0)
+        has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
+        description = describe_script(self._optimizer, self._schedulers, settings, has_begun=has_begun)
         self._splitter = WorkSplitter(self._session, first_step, description)
         has_dropout = any(
             getattr(m, "p", 0) for m in self._session.internals.flat_model.module.modules() if _is_dropout(m)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import _thread
 import json
 import logging
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from types import TracebackType
+from traceback import walk_stack
+from types import FrameType, TracebackType
 from typing import Any
 
 from loscar._attach.attach import AttachContext
@@ -21,19 +24,21 @@ from loscar._attach.script_report import ATTACH_ENV_VAR, PARENT_LOCK_FILE
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
-from loscar_core.errors import LoscarError, SessionFailedError
+from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_proto.system.processes import terminate_when_unlocked
 
 log = logging.getLogger("loscar.worker")
 
+SIGNAL_RETRY_S = 0.01
 
-def attach_process() -> Callable[[], None]:
+
+def attach_process() -> Callable[[int, FrameType | None], bool]:
     """Enter an `attach` block that lasts until this process exits, configured by the variable `ATTACH_ENV_VAR`.
 
     This runs in whichever thread imports torch first.
 
     Returns:
-        A function that leaves the run at once, for a process that is about to be terminated.
+        A function that prepares for SIGINT or SIGTERM. If it returns False, it will repeat the signal shortly.
     """
     settings = json.loads(os.environ[ATTACH_ENV_VAR])
     del settings["startup"]  # Only the start-up hook needs it.
@@ -50,6 +55,7 @@ def attach_process() -> Callable[[], None]:
 
     pid = os.getpid()  # Forked children inherit both handlers and must ignore them.
     exit_watcher = ExitWatcher()
+    stop_signals: list[int] = []
 
     previous_excepthook = sys.excepthook
 
@@ -62,8 +68,9 @@ def attach_process() -> Callable[[], None]:
             joined_marker.write_text(str(error.exit_code), encoding="utf-8")
         if _needs_traceback(error):
             previous_excepthook(cls, error, traceback)
-        else:
-            print(f"loscar: {error}\n  {error.hint}", file=sys.stderr)
+        else:  # The server's refusals have their advice in the message.
+            hint = "" if error.hint == ConfigError.hint else f"\n  {error.hint}"
+            print(f"loscar: {error}{hint}", file=sys.stderr)
 
     def at_exit() -> None:
         if attached.session is not None and os.getpid() == pid:
@@ -71,19 +78,39 @@ def attach_process() -> Callable[[], None]:
             if not (attached.session.finished or attached.session.closed):
                 # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
                 attached.session.internals.flat_model.reclaim_parameters()
+                if stop_signals:  # Lightning and many scripts catch the interrupt, and exit with another status.
+                    error = KeyboardInterrupt()
+                    with suppress(OSError):
+                        joined_marker.write_text(str(128 + stop_signals[0]), encoding="utf-8")
+            signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
             try:
                 attached.__exit__(type(error) if error else None, error, None)
             except LoscarError as exit_error:
                 on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
 
-    def leave() -> None:
-        if attached.session is not None and os.getpid() == pid:
-            attached.session.close()
+    def on_signal(number: int, frame: FrameType | None) -> bool:
+        if attached.session is None or os.getpid() != pid:
+            return True
+        stop_signals.append(number)
+        if _is_synchronizing(frame):
+            threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
+            return False
+        if number == signal.SIGTERM:
+            attached.send_remaining_progress()
+            attached.session.close()  # Otherwise the run would wait for this worker to reconnect.
+        return True
 
     sys.excepthook = on_uncaught
     # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
     threading._register_atexit(at_exit)  # type: ignore[attr-defined]
-    return leave
+    return on_signal
+
+
+def _is_synchronizing(frame: FrameType | None) -> bool:
+    """Return whether leaving `frame` could lose half of a merge, or it may hold a lock that the I/O thread needs."""
+    modules = [caller.f_globals.get("__name__", "") for caller, _ in walk_stack(frame)]
+    is_waiting = frame is not None and frame.f_code is threading.Condition.wait.__code__
+    return not is_waiting and any(name.startswith(("loscar._sync.", "loscar._attach.work_")) for name in modules)
 
 
 def _on_join(report_dir: Path, model_file: dict[str, Any] | None, session: Session) -> None:

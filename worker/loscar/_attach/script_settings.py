@@ -27,13 +27,13 @@ IMPLEMENTATION_OPTIONS = frozenset({"capturable", "differentiable", "foreach", "
 
 
 def describe_script(
-    optimizer: Optimizer, schedulers: Sequence[LRScheduler], extra: Mapping[str, object], *, is_resumed: bool
+    optimizer: Optimizer, schedulers: Sequence[LRScheduler], extra: Mapping[str, object], *, has_begun: bool
 ) -> tuple[ScriptSetting, ...]:
     """Return the script's file, optimizer settings and arguments, and the settings in `extra`."""
     values = {"the script": _describe_file(), "the optimizer": type(optimizer).__name__, **extra}
     values["the scheduler"] = ", ".join(sorted(type(scheduler).__name__ for scheduler in schedulers)) or "none"
     values["the seed"] = torch.initial_seed()
-    if not is_resumed:  # Schedulers change the learning rate and the momentum.
+    if not has_begun:  # Schedulers change the learning rate and the momentum.
         values |= _iter_hyperparameters(optimizer)
     values |= _iter_arguments(sys.argv[1:])
     settings = (ScriptSetting(name[:MAX_VALUE_LENGTH], str(value)[:MAX_VALUE_LENGTH]) for name, value in values.items())

@@ -125,6 +125,7 @@ class WorkSplitter:
         self._table = self._connection.data_cursors
         self._cursor = self._table.micro_batches
         self._cursor.position = first_step * TICKS_PER_STEP
+        self._applies_first_step = session.status.joined_at_start  # Otherwise the run is past that step.
         self._per_step = 1
         self._hasher = BatchHasher()
         self._current_step: StepFingerprint | None = None
@@ -147,9 +148,20 @@ class WorkSplitter:
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
+    def try_take_lead(self) -> bool:
+        """Move a restarted run forward to this script, if that has resumed from a later checkpoint than the server."""
+        welcome = self._sync.communicator.status.welcome
+        assert welcome is not None
+        is_restart = bool(welcome.recovering or welcome.pending_workers) and not self._applies_first_step
+        if not is_restart or self._cursor.position < welcome.steps * TICKS_PER_STEP:
+            return False
+        self._cursor.position = welcome.steps * TICKS_PER_STEP  # The first step marks the steps in between as done.
+        self._applies_first_step = True
+        return True
+
     def record_first_step(self, step: int, per_step: int, num_passes: int) -> bool:
         """Account for the step that the script has computed before joining, and return whether it should be applied."""
-        applies = self._session.status.joined_at_start  # Otherwise the run is past this batch and this learning rate.
+        applies = self._applies_first_step
         self._per_step = min(per_step, MAX_MICRO_BATCHES_PER_STEP)
         self._num_passes += num_passes
         with self._table.condition:
@@ -277,6 +289,8 @@ class WorkSplitter:
             self._stop_timer()  # The update is no cost of skipping.
         with self._table.condition:
             self._cursor.on_update(applies=applies)
+            if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
+                self._stats.script_steps[self._stats.steps :] = [ceil_div(self._cursor.position, TICKS_PER_STEP)]
             self._table.make_micro_batch_report = self._make_report
         plan = self._sync.communicator.status.plan
         if plan is not None and plan.kind.ends_training:

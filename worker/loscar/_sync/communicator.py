@@ -328,6 +328,7 @@ class Communicator:
         engine = self._engine
         engine.builder.loss = self._stats.losses.recent_mean()
         engine.builder.num_edits = self._stats.num_edits
+        engine.builder.script_steps = self._stats.script_steps
         return engine.make_contribution(
             captured.announcement,
             None if captured.values is None else captured.values.raw_values(),
@@ -404,11 +405,12 @@ class Communicator:
     def _prepare_aggregate(self, aggregate: AggregateUpdate, now: float) -> PreparedUpdate:
         round_number = aggregate.plan.round
         selection = self._selection_by_round.get(round_number) or self._flat_model.select(aggregate.indices)
-        update = _without_arrays(aggregate)
+        is_own = self._is_own_update(aggregate)  # Merging it would only add rounding errors, and reset newer buffers.
+        update = _without_arrays(replace(aggregate, buffers=None) if is_own else aggregate)
         staged = None if self._prefetcher is None else self._prefetcher.used_values.get(round_number)
         if terms := self._encoded_merge_terms(aggregate):
             return PreparedUpdate(update, now, selection, encoded_terms=terms, staged_values=staged)
-        merge = self._compute_merge(aggregate)
+        merge = None if is_own else self._compute_merge(aggregate)
         if merge is None:
             return PreparedUpdate(update, now, EMPTY_SELECTION, staged_values=staged)
         values = self._flat_model.split_by_segment(selection, merge.values)
@@ -416,6 +418,14 @@ class Communicator:
             # The rounding error is not lost: it becomes part of the worker's unsent progress.
             values = [empty_bfloat16(tensor.numel(), self._engine.array_pool).copy_(tensor) for tensor in values]
         return PreparedUpdate(update, now, selection, values, merge.keep, merge.distance, staged_values=staged)
+
+    def _is_own_update(self, aggregate: AggregateUpdate) -> bool:
+        """Return whether a round has added exactly the contribution of this worker, which is alone in a split run."""
+        status = self.status
+        is_alone = status.config is not None and status.config.split_work and not status.has_peers
+        if not is_alone or self.method != LoscarSgd() or aggregate.sent is None or not aggregate.sent.size:
+            return False
+        return np.array_equal(aggregate.replica + aggregate.sent, aggregate.new_replica)
 
     def _encoded_merge_terms(self, aggregate: AggregateUpdate) -> list[tuple[float, EncodedVector]]:
         """Return the delay-corrected merge as signed payloads to add, or nothing if the round needs another merge.

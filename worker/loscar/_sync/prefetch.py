@@ -187,6 +187,7 @@ class Prefetcher:
         plan = announcement.plan
         if not can_prefetch(plan):
             self._open_round = None
+            self.prefetch_requests = {}
             self._defer_to_training_thread(pending)
             return
         self._awaiting_copy = None if announcement.contributed else announcement

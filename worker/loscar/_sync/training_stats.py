@@ -166,6 +166,7 @@ class TrainingStats:
         self.loss_factor = 1.0
         self.work = WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
         self.num_edits = 0
+        self.script_steps: list[int] = []  # See `ContributionBuilder`.
         self.batch_fingerprint = 0
         self._progress: ProgressEstimator | None = None  # Set when training starts.
         self._clock_at_run_start_s = 0.0

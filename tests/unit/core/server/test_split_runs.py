@@ -10,6 +10,7 @@ import pytest
 from recovery_scenarios import RecoveryScenario
 from scripted_server import RUN_ID, ScriptedServer
 
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.data.micro_batches import (
     TICKS_PER_STEP,
     MicroBatchAssignment,
@@ -22,9 +23,19 @@ from loscar_core.data.micro_batches import (
 from loscar_core.errors import ConfigError, RejectedError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, LeaveReason, LogMessage, WorkerReport
+from loscar_core.protocol.messages import (
+    Commit,
+    Heartbeat,
+    HeartbeatReply,
+    Leave,
+    LeaveReason,
+    LogMessage,
+    OpenRound,
+    WorkerReport,
+)
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
+from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.phases.training import Training
 from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
@@ -117,12 +128,76 @@ def test_different_settings_are_reported_once_with_their_values() -> None:
     assert server.last(1, LogMessage) == server.last(2, LogMessage) is not None
 
 
+@pytest.mark.parametrize("name", ["the optimizer's lr", "the scheduler", "the trainer's warmup_steps"])
+def test_worker_with_other_training_settings_is_refused_before_it_gets_work(name: str) -> None:
+    server = start(1, 2)
+    report(server, 1, settings=(ScriptSetting(name, "1"),))
+    assert report(server, 2, settings=(ScriptSetting(name, "2"),)) is None
+    assert f"{name} is 2 instead of 1. Use the same command" in str(server.error(2))
+    assert server.error(1) is None
+
+
+def test_refused_worker_does_not_delay_the_end() -> None:
+    server = start(1, 2)
+    report(server, 1, steps=steps(1, 2, 3))
+    report(server, 2, steps=steps(9, 9, 9, passes=8, samples=64), per_step=8)
+    assert "same batch size and accumulation on all machines" in str(server.error(2))
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    for _ in ("open round", "final round"):
+        server.contribute(1)
+    assert server.machine.phase is ServerPhase.FINISHED
+
+
 def test_worker_is_sent_the_loss_of_the_others() -> None:
     server = start(1, 2, 3)
     for peer, loss in enumerate([1.0, float("nan"), 5.0], 1):
         assignment = report(server, peer, loss)
     assert assignment is not None
     assert assignment.loss == 1.0
+
+
+# --- a lone worker ------------------------------------------------------------------------------------------
+
+
+def start_alone(address: str = "127.0.0.1") -> ScriptedServer:
+    config = {"split_work": True, "selection": None, "local_steps": None}
+    server = ScriptedServer(num_parameters=1024, config=config, limits={"min_workers": 1})
+    server.hello(1)
+    server.member(1).caller = CallerIdentity(address)
+    server.send_initial_model(1)
+    server.ready(1)
+    return server
+
+
+def open_round(server: ScriptedServer) -> tuple[WireDtype, int, int]:
+    """Return the wire dtype, the number of values and the pause in milliseconds that worker 1 was told last."""
+    *_, last = (message for message in server.sent[1] if isinstance(message, OpenRound | Commit))
+    return last.plan.wire_dtype, last.plan.count, last.pause_ms
+
+
+def test_local_worker_has_rare_lossless_rounds_until_another_joins() -> None:
+    server = start_alone()
+    server.contribute(1)
+    assert open_round(server) == (WireDtype.FLOAT32, 1024, 5000)
+    server.hello(2)
+    assert open_round(server) == (WireDtype.FLOAT32, 1024, 0)
+    server.contribute(1)
+    assert open_round(server) == open_round(start_alone("192.0.2.1")) == (WireDtype.INT4, 256, 50)
+
+
+def test_stop_request_ends_the_pause_of_a_lone_worker() -> None:
+    server = start_alone()
+    server.stop()
+    assert open_round(server) == (WireDtype.FLOAT32, 1024, 0)
+
+
+def test_checkpoint_accounts_only_for_the_steps_that_its_model_contains() -> None:
+    server = start_alone()
+    server.send(1, server.contribution(run_steps=1, update_steps=1, total_steps=1))
+    report(server, 1, position=2 * TICKS_PER_STEP, trained=micro_batches(*range(8)))
+    *_, saved = server.machine.iter_saved_state()
+    assert saved is not None
+    assert saved.micro_batches == MicroBatchLedger(((0, TICKS_PER_STEP),), TICKS_PER_STEP, num_trained=4)
 
 
 # --- failures and the end of the run ------------------------------------------------------------------------
@@ -168,6 +243,15 @@ def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
     report(server, 2)
     report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
     assert server.machine.ending.stop_reason == "all micro-batches are trained"
+
+
+def test_worker_that_is_still_downloading_does_not_delay_the_end() -> None:
+    server = start(1)
+    server.hello(2)
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    for _ in ("open round", "final round"):
+        server.contribute(1)
+    assert server.machine.phase is ServerPhase.FINISHED
 
 
 def test_script_from_before_a_rollback_is_told_to_start_again() -> None:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from pathlib import Path
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
 
@@ -32,11 +32,16 @@ class TorchImportHook:
 
     def __init__(self, seed: int | None) -> None:
         self._seed = seed
-        self._leave_run: Callable[[], None] | None = None
+        self._prepare_for_signal: Callable[[int, FrameType | None], bool] | None = None
 
-    def on_sigterm(self, signum: int, _: object) -> None:
-        if self._leave_run is not None:
-            self._leave_run()  # Otherwise the run would wait for this worker to reconnect.
+    def on_signal(self, signum: int, frame: FrameType | None) -> None:
+        """Act as Python would on SIGINT or SIGTERM, but without a traceback and without losing training."""
+        if self._prepare_for_signal is not None and not self._prepare_for_signal(signum, frame):
+            return
+        if signum == signal.SIGINT:
+            show = sys.excepthook
+            sys.excepthook = lambda cls, *rest: None if cls is KeyboardInterrupt else show(cls, *rest)
+            raise KeyboardInterrupt
         signal.signal(signum, signal.SIG_DFL)
         signal.raise_signal(signum)
 
@@ -64,7 +69,7 @@ class TorchImportHook:
                     print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)
                     print(f"  {_install_hint(settings)}", file=sys.stderr)
                     raise SystemExit(settings["exit_code"]) from None  # Libraries would catch an ImportError.
-                self._leave_run = attach_process()
+                self._prepare_for_signal = attach_process()
 
             spec.loader.exec_module = execute_and_attach  # type: ignore[method-assign]
         return spec
@@ -115,8 +120,9 @@ if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHo
     _hook = TorchImportHook(_seed)
     sys.meta_path.insert(0, _hook)
     # Only the main thread may install a signal handler, and another thread may be the first to import torch.
-    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _hook.on_sigterm)
+    for _number in (signal.SIGINT, signal.SIGTERM):
+        if signal.getsignal(_number) in (signal.SIG_DFL, signal.default_int_handler):
+            signal.signal(_number, _hook.on_signal)
     os.open(__file__, os.O_RDONLY)  # Never closed: `loscar join` recognizes a process with the hook by this file.
 # This module shadows any other sitecustomize module, so import that one too.
 sys.path[:] = [entry for entry in sys.path if Path(entry or ".").resolve() != Path(__file__).resolve().parent]
