@@ -122,6 +122,7 @@ BENCH_SCRIPT = $(wildcard benchmarks/*/$(NAME).py)
 bench.fuzz = $(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json
 bench.schedules = PYTHONPATH=tests/harness:tests/protocol $(BIN)/python $(BENCH_SCRIPT)
 bench.compose_load = PYTHONPATH=tests/deployment/compose $(BIN)/python $(BENCH_SCRIPT)
+bench.nat_tunnel = PYTHONPATH=tests/harness $(BIN)/python $(BENCH_SCRIPT)
 bench.skip_cost = $(PROGRAMS)/bin/python $(BENCH_SCRIPT)
 bench-needs.fuzz := $(VENV)/fuzz.stamp
 bench-needs.skip_cost := $(PROGRAMS)/stamp

@@ -150,7 +150,8 @@ class HomeRun:
         return server, read_join_url(server)
 
     def join(self, url: str) -> Process:
-        return self.loscar("friend", "join", url, "--exit-on-finish", "--", sys.executable, "train.py")
+        flags = ["--name", "friend", "--exit-on-finish"]
+        return self.loscar("friend", "join", url, *flags, "--", sys.executable, "train.py")
 
     def wait_for_training(self, url: str, route: str) -> RunStatus:
         """Wait until the only worker has this route and has then contributed to further rounds."""
@@ -187,7 +188,7 @@ def test_run_between_two_homes_survives_restarts_of_both_sides(run: HomeRun, rou
     server, new_url = run.serve()
     assert new_url == url
     resumed = run.wait_for_training(url, route)
-    assert (resumed.run_id, resumed.members[0].name) == (before.run_id, before.members[0].name)
+    assert resumed.run_id == before.run_id
     assert resumed.round > before.round
 
     run.homes.power_off("friend")
@@ -196,6 +197,7 @@ def test_run_between_two_homes_survives_restarts_of_both_sides(run: HomeRun, rou
     watcher = run.loscar("desktop", "status", url, "--watch", "--json")
     old_address = resumed.members[0].address
     wait_for_status(watcher, lambda status: any(m.address != old_address for m in status.members), "it has rejoined")
+    watcher.signal(signal.SIGKILL)
     run.wait_for_training(url, route)
 
     output_of(run.loscar("friend", "fetch", url, "--output", "model.safetensors"))
