@@ -1,7 +1,7 @@
 """The two ends of the transfers that nat_tunnel.py measures. They use the tunnel as a server and a worker do.
 
-python _transfer_peer.py serve RELAY_URL        prints its iroh address
-python _transfer_peer.py connect ADDRESS ROUTE  runs a transfer for each line `up|down BYTES`, and prints its time
+python _transfer_peer.py serve RELAY_URL    prints its iroh address, and then the route for each line of input
+python _transfer_peer.py connect ADDRESS    runs a transfer for each line `up|down BYTES`, and prints its time
 """
 
 from __future__ import annotations
@@ -14,13 +14,11 @@ import threading
 import time
 from typing import BinaryIO
 
-from loscar_proto.nat.address import IrohAddress
-from loscar_proto.nat.client import describe_tunnel, open_forwarder
 from loscar_proto.rpc.address import parse_address
+from loscar_proto.rpc.iroh_address import open_forwarder
 
 PORT = 50051
 BLOCK = os.urandom(1_000_000)
-ROUTE_TIMEOUT_S = 60.0
 
 
 def transfer(stream: BinaryIO, size: int, *, is_sender: bool) -> None:
@@ -46,23 +44,19 @@ def serve_transfers(listener: socket.socket) -> None:
 
 
 async def serve(relay: str) -> None:
-    from loscar_proto.nat.listener import TunnelListener
+    from loscar_proto.rpc.iroh_tunnel import TunnelListener, bind_endpoint
 
     threading.Thread(target=serve_transfers, args=(socket.create_server(("", PORT)),), daemon=True).start()
-    tunnels = await TunnelListener.start(os.urandom(32), relay, ("127.0.0.1", PORT))
+    tunnels = TunnelListener(await bind_endpoint(relay, os.urandom(32)), relay, ("127.0.0.1", PORT))
     print(tunnels.address, flush=True)
-    await asyncio.Event().wait()
+    while await asyncio.to_thread(sys.stdin.readline):
+        print(*tunnels.current_routes().values(), flush=True)
 
 
-def connect(address: str, route: str) -> None:
-    iroh = IrohAddress.parse(address) if address.startswith("iroh:") else None
-    target = parse_address(address if iroh is None else open_forwarder(iroh), "address")
+def connect(address: str) -> None:
+    target = parse_address(open_forwarder(address) if address.startswith("iroh:") else address, "address")
     with socket.create_connection(target) as connection, connection.makefile("rwb") as stream:
-        deadline = time.monotonic() + ROUTE_TIMEOUT_S
         for line in sys.stdin:
-            while iroh is not None and describe_tunnel(iroh) != route:
-                assert time.monotonic() < deadline, f"the tunnel is not {route}"
-                time.sleep(0.1)
             direction, size = line.split()
             started = time.perf_counter()
             stream.write(line.encode())
@@ -77,4 +71,4 @@ if __name__ == "__main__":
 
         event_loops.run(serve(sys.argv[2]))
     else:
-        connect(*sys.argv[2:])
+        connect(sys.argv[2])

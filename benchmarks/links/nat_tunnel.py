@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from processes import wait_until
 from two_homes import MACHINES, RELAY_URL, ROUTERS, TwoHomes, running_homes
 
 from benchmarks import _bench
@@ -47,12 +48,18 @@ def measure(route: str) -> list[dict[str, Any]]:
             worker.stdin.write(f"{direction} {megabytes * 10**6}\n")
             return round(8 * megabytes / float(worker.stdout.readline()), 1)
 
-        address = start("desktop", "serve", RELAY_URL).stdout.readline().strip()
+        def has_route() -> bool:
+            server.stdin.write("\n")
+            return route == "TCP" or server.stdout.readline().strip() == route
+
+        server = start("desktop", "serve", RELAY_URL)
+        address = server.stdout.readline().strip()
         if route == "TCP":
             homes.run("router-a", "nft", PORT_FORWARDING)
             address = f"{ROUTERS['router-a']}:{PORT}"
-        worker = start("friend", "connect", address, route)
-        transfer("up", 1)  # This waits for the route.
+        worker = start("friend", "connect", address)
+        transfer("up", 1)
+        wait_until(has_route, f"the tunnel is {route}")
         for line, megabytes in MEGABYTES_BY_LINE.items():
             if line != "unlimited":
                 for router in ROUTERS:
@@ -60,6 +67,7 @@ def measure(route: str) -> list[dict[str, Any]]:
             before = {host: cpu_seconds(homes, host) for host in ("friend", "desktop")}
             rates = {direction: transfer(direction, megabytes) for direction in ("up", "down")}
             costs = {host: round((cpu_seconds(homes, host) - before[host]) / (2 * megabytes), 4) for host in before}
+            assert has_route()
             results.append({"line": line, "route": route, **rates, **costs})
     return results
 

@@ -185,7 +185,6 @@ class RunStatus:
         "", "Marks the run's final model files: the run ID, and a counter if the run was extended or rolled back."
     )
     phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
-    relay_warning: str = status_field("", "Why a server with --nat has no relay at present; otherwise empty.")
     stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")
     lost_progress: dict[str, str] = status_field(
         {}, "Workers with progress that the global model lacks, as a map from name to reason."

@@ -31,7 +31,7 @@ from loscar_server.config import StreamLimits
 from loscar_server.rejected_calls import RejectionTable
 
 if TYPE_CHECKING:
-    from loscar_proto.nat.listener import TunnelListener
+    from loscar_proto.rpc.iroh_tunnel import TunnelListener
 
 log = logging.getLogger("loscar.server")
 
@@ -88,8 +88,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     def _host_of(self, peer: PeerAddress) -> str:
         """Return the host that a connection counts for. All tunnels arrive from this machine, but are not local."""
-        name = None if self.tunnels is None else self.tunnels.find_peer_name(peer)
-        return name or peer[0]
+        return peer[0] if self.tunnels is None else self.tunnels.names.get(peer, peer[0])
 
     async def identify_caller(self, context: Context) -> CallerIdentity:
         """Return the address, the name of the credentials and the permissions of an authenticated call."""

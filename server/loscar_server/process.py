@@ -28,10 +28,10 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import config_to_dict
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.nat.address import read_relay_url
 from loscar_proto.rpc.address import check_port_free, format_address, local_host, parse_address
 from loscar_proto.rpc.auth import check_server_security
 from loscar_proto.rpc.channel import SERVER_OPTIONS, SERVICE_NAME, add_port
+from loscar_proto.rpc.iroh_address import read_relay_url
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system.memory import allocate_in_temp_file
 from loscar_proto.system.signals import ShutdownSignalHandler
@@ -202,14 +202,13 @@ class ServerProcess:
             raise PortInUseError(f"cannot listen on {format_address(host, port)}")
         await server.start()
         if self._options.nat:
-            from loscar_proto.nat.listener import TunnelListener
+            from loscar_proto.rpc.iroh_tunnel import TunnelListener, bind_endpoint
 
             issuer = self._options.security.token
             assert isinstance(issuer, JoinUrlIssuer)
-            target = (local_host(host), bound_port)
-            self.service.admission.tunnels = await TunnelListener.start(
-                issuer.iroh_secret_key, read_relay_url(), target
-            )
+            relay = read_relay_url()
+            endpoint = await bind_endpoint(relay, issuer.iroh_secret_key)
+            self.service.admission.tunnels = TunnelListener(endpoint, relay, (local_host(host), bound_port))
         for name in ("", SERVICE_NAME):
             await health_service.set(name, health_pb2.HealthCheckResponse.SERVING)
         self._server = server

@@ -352,7 +352,7 @@ class ParameterService:
             return status
         routes = tunnels.current_routes()
         members = tuple(replace(member, route=routes.get(member.address, "")) for member in status.members)
-        return replace(status, members=members, relay_warning=tunnels.warning)
+        return replace(status, members=members, warnings=status.warnings + tunnels.warnings)
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
         request = await self.admission.parse_request(pb.StopRequest, data, context)

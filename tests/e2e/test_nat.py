@@ -36,8 +36,9 @@ SCRIPT = """
 import time, torch
 model = torch.nn.Linear(300, 300)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-while True:  # Each epoch forks a new process for the loader.
-    for batch in torch.utils.data.DataLoader(torch.randn(200, 300), batch_size=4, num_workers=1):
+loader = torch.utils.data.DataLoader(torch.randn(200, 300), batch_size=4, num_workers=1, persistent_workers=True)
+while True:
+    for batch in loader:
         optimizer.zero_grad()
         model(batch).square().mean().backward()
         optimizer.step()
@@ -109,10 +110,10 @@ def test_server_without_its_relay_serves_and_warns_until_the_relay_starts(proces
     flags = ["--listen", "127.0.0.1:0", "--credentials-dir", str(tmp_path), "--json"]
     server = processes.loscar("server", "--nat", *flags, LOSCAR_RELAY=f"http://127.0.0.1:{port}")
     watcher = processes.loscar("status", read_join_url(server), "--watch", "--json")
-    server.wait_for_output(f"cannot reach the relay http://127.0.0.1:{port}")
-    wait_for_status(watcher, lambda status: bool(status.relay_warning), "the warning is in the status")
+    server.wait_for_output(f"cannot reach http://127.0.0.1:{port}")
+    wait_for_status(watcher, lambda status: "cannot reach" in "".join(status.warnings), "the warning is in the status")
     processes.python(str(two_homes.SERVICES), "relay", "127.0.0.1", str(port))
-    wait_for_status(watcher, lambda status: not status.relay_warning, "the warning ends", deadline_s=90)
+    wait_for_status(watcher, lambda status: not status.warnings, "the warning ends", deadline_s=90)
 
 
 def wait_for_status(

@@ -29,13 +29,9 @@ from loscar_core.units import format_bytes
 from loscar_proto.system import require_unix
 
 if TYPE_CHECKING:
-    from loscar_proto.nat.address import IrohAddress
     from loscar_proto.rpc.auth import ClientSecurity
 
 MIN_FREE_DISK_BYTES = 1 << 30
-
-HOLE_PUNCHING_TIMEOUT_S = 8.0
-"""Longest wait for a tunnel to become direct. Every tunnel begins on the relay."""
 
 
 class CheckWarning(Exception):
@@ -142,6 +138,7 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
 
     from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import AdminClient
+    from loscar_proto.rpc.iroh_address import close_forwarder
     from loscar_proto.rpc.join_url import JoinUrl
 
     async def query_status() -> str:
@@ -149,8 +146,7 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
             started = time.perf_counter()
             reply = await client.status()
             elapsed_s = time.perf_counter() - started
-            iroh = address.iroh if isinstance(address, JoinUrl) else None
-            route = "" if iroh is None else await asyncio.to_thread(wait_for_route, iroh)
+            route = close_forwarder(address.iroh) if isinstance(address, JoinUrl) else ""
         if reply.protocol_version != PROTOCOL_VERSION:
             text = f"{address} uses protocol {reply.protocol_version}, but this client uses {PROTOCOL_VERSION}"
             raise VersionMismatchError(text)
@@ -160,17 +156,6 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
 
     address = parse_server(target)
     return asyncio.run(query_status())
-
-
-def wait_for_route(iroh: IrohAddress) -> str:
-    """Return whether the open tunnel to `iroh` becomes direct or stays relayed, or an empty string if there is none."""
-    from loscar_proto.nat.address import DIRECT, RELAYED
-    from loscar_proto.nat.client import describe_tunnel
-
-    deadline = time.monotonic() + HOLE_PUNCHING_TIMEOUT_S
-    while (state := describe_tunnel(iroh)) == RELAYED and time.monotonic() < deadline:
-        time.sleep(0.1)
-    return state if state in (DIRECT, RELAYED) else ""
 
 
 def check_task(name: str, data_dir: Path | None) -> str:

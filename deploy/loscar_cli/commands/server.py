@@ -125,7 +125,7 @@ def run(args: Namespace) -> int:
             issuer = server.security.token
             if isinstance(issuer, JoinUrlIssuer):
                 tunnels = process.service.admission.tunnels
-                iroh = None if tunnels is None else tunnels.address
+                iroh = "" if tunnels is None else tunnels.address
                 info["join"] = issue_server_join_url(issuer, process.address, args.advertise, iroh)
             if args.json:
                 print_json(info)

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
-from loscar_proto.nat.address import IrohAddress, read_relay_url
 from loscar_proto.rpc.address import format_address, is_loopback, is_private, local_host, parse_address
 from loscar_proto.rpc.auth import ServerSecurity
+from loscar_proto.rpc.iroh_address import read_relay_url
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.config import ServerOptions
 
@@ -107,13 +107,11 @@ def _outbound_address() -> str:
     return socket.gethostname()
 
 
-def issue_server_join_url(
-    issuer: JoinUrlIssuer, listening: str, advertised: str | None, iroh: IrohAddress | None = None
-) -> str:
+def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str | None, iroh: str = "") -> str:
     """Store the server's addresses for later use by `loscar invite`, and return the server's own join URL."""
     host, port = parse_address(listening, "--listen")
     addresses = advertised_addresses(listening, advertised)
-    issuer.set_addresses(addresses if iroh is None else f"{addresses},{iroh}", format_address(local_host(host), port))
+    issuer.set_addresses(f"{addresses},{iroh}" if iroh else addresses, format_address(local_host(host), port))
     return issuer.issue()
 
 
@@ -133,7 +131,7 @@ def format_join_help(join_url: str) -> str:
 def format_private_address_note(join_url: str) -> str | None:
     """Return a note if none of the addresses in a join URL can be reached from the internet, otherwise None."""
     url = JoinUrl.parse(join_url)
-    if url.iroh is not None:
+    if url.iroh:
         return None
     hosts = [parse_address(address, "--advertise")[0] for address in url.split(",")]
     if all(map(is_loopback, hosts)):

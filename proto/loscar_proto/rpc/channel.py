@@ -8,14 +8,14 @@ worker liveness relies on the protocol's own heartbeats.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
 from functools import partial
+from typing import Any
 
 import grpc
 
 from loscar_core.errors import ConnectError, JoinUrlError
-from loscar_proto.nat.address import DIRECT, RELAYED, IrohAddress
-from loscar_proto.nat.client import describe_tunnel, open_forwarder
 from loscar_proto.rpc.address import explain_unreachable, parse_address
 from loscar_proto.rpc.auth import (
     ClientSecurity,
@@ -26,6 +26,7 @@ from loscar_proto.rpc.auth import (
     read_trusted_cas,
 )
 from loscar_proto.rpc.http_proxy import find_proxy
+from loscar_proto.rpc.iroh_address import open_forwarder
 from loscar_proto.rpc.join_url import (
     CERTIFICATE_HOSTNAME,
     JoinUrl,
@@ -144,38 +145,29 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
 
 
 async def _find_server(url: JoinUrl) -> tuple[str, bytes]:
-    """Return a HOST:PORT at which the URL's server has shown the pinned certificate, and that certificate in DER.
+    """Return the first HOST:PORT at which the URL's server shows the pinned certificate, and that certificate (DER)."""
 
-    The addresses are tried in order, and the iroh address last. Each attempt gets a head start on the next one.
-    """
-    checks = [partial(_check_address, address, url.fingerprint) for address in url.split(",")]
-    if url.iroh is not None:
-        checks.append(partial(_check_tunnel, url.iroh, url.fingerprint))
-    attempts: list[asyncio.Task[tuple[str, bytes]]] = []
-    pending: set[asyncio.Task[tuple[str, bytes]]] = set()
-    errors: dict[object, ConnectError | JoinUrlError] = {}
+    async def attempt(index: int, address: str) -> tuple[str, bytes]:
+        if index > 0:
+            await asyncio.wait({attempts[index - 1]}, timeout=index * HEAD_START_S)
+        check = _check_tunnel if address == url.iroh else _check_address
+        return await check(address, url.fingerprint)
+
+    addresses = filter(None, [*url.split(","), url.iroh])
+    attempts = [asyncio.create_task(attempt(index, address)) for index, address in enumerate(addresses)]
     try:
-        while checks or pending:
-            if checks:
-                attempts.append(asyncio.create_task(checks.pop(0)()))
-                pending.add(attempts[-1])
-            timeout_s = HEAD_START_S if checks else None
-            done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-            for attempt in done:
-                try:
-                    return attempt.result()
-                except (ConnectError, JoinUrlError) as error:
-                    errors[attempt] = error
+        for finished in asyncio.as_completed(attempts):
+            with contextlib.suppress(ConnectError, JoinUrlError):
+                return await finished
     finally:
-        for attempt in attempts:
-            attempt.cancel()
-        await asyncio.gather(*attempts, return_exceptions=True)
-    failures = [errors[attempt] for attempt in attempts]
+        for task in attempts:
+            task.cancel()
+        errors: list[Any] = await asyncio.gather(*attempts, return_exceptions=True)
     # A private address can lead to an unrelated server. If any address was merely unreachable, a retry may succeed.
-    decisive = next((failure for failure in failures if isinstance(failure, ConnectError)), failures[0])
-    if url.iroh is not None:  # Only the server itself can answer at its iroh address.
-        decisive = failures[-1]
-    raise type(decisive)("; ".join(map(str, failures))).with_hint(decisive.hint)
+    decisive = next((error for error in errors if isinstance(error, ConnectError)), errors[0])
+    if url.iroh:  # Only the server itself can answer at its iroh address.
+        decisive = errors[-1]
+    raise type(decisive)("; ".join(map(str, errors))).with_hint(decisive.hint)
 
 
 async def _check_address(address: str, fingerprint: str) -> tuple[str, bytes]:
@@ -186,7 +178,7 @@ async def _check_address(address: str, fingerprint: str) -> tuple[str, bytes]:
     return address, certificate
 
 
-async def _check_tunnel(iroh: IrohAddress, fingerprint: str) -> tuple[str, bytes]:
+async def _check_tunnel(iroh: str, fingerprint: str) -> tuple[str, bytes]:
     """Apply `_check_address` to a loopback port that is forwarded to an iroh address."""
     address = await asyncio.to_thread(open_forwarder, iroh)
     try:
@@ -194,11 +186,8 @@ async def _check_tunnel(iroh: IrohAddress, fingerprint: str) -> tuple[str, bytes
     except JoinUrlError as error:
         raise JoinUrlError(str(error).replace(address, "the server's iroh address")) from None
     except ConnectError:
-        state = await asyncio.to_thread(describe_tunnel, iroh)
-        reason = "the connection was closed" if state in ("", DIRECT, RELAYED) else state
-        relay = iroh.relay or "iroh's public relays"
-        hint = f"check that the server runs with --nat, and that both machines can reach {relay}"
-        raise ConnectError(f"through {relay}: {reason}").with_hint(hint) from None
+        hint = "check that the server runs with --nat, and that both machines can reach the internet and the relay"
+        raise ConnectError("the server's iroh address does not answer").with_hint(hint) from None
 
 
 def _explain_wrong_certificate(address: str, certificate: bytes) -> JoinUrlError:

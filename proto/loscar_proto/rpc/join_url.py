@@ -19,7 +19,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
-from loscar_proto.nat.address import IROH_ADDRESS_PATTERN, IrohAddress
+from loscar_proto.rpc.iroh_address import IROH_ADDRESS_PATTERN
 from loscar_proto.system.atomic_files import append_lines, open_atomic, open_to_append, write_atomic
 
 SCHEME = "loscar://"
@@ -45,12 +45,10 @@ class JoinUrl(str):
         addresses: Comma-separated HOST:PORT addresses of one server.
         fingerprint: Expected result of `compute_fingerprint` for the server's certificate.
         token: Bearer token to send with every call.
-        iroh: The server's address for clients that reach none of `addresses`, if it was started with `--nat`.
+        iroh: The server's iroh address, for clients that reach none of `addresses`. It is empty without `--nat`.
     """
 
-    def __new__(
-        cls, addresses: str, fingerprint: str = "", token: str = "", iroh: IrohAddress | None = None
-    ) -> JoinUrl:
+    def __new__(cls, addresses: str, fingerprint: str = "", token: str = "", iroh: str = "") -> JoinUrl:
         url = super().__new__(cls, addresses)
         url.fingerprint = fingerprint
         url.token = token
@@ -59,7 +57,7 @@ class JoinUrl(str):
 
     fingerprint: str
     token: str
-    iroh: IrohAddress | None
+    iroh: str
 
     @property
     def is_local(self) -> bool:
@@ -73,8 +71,7 @@ class JoinUrl(str):
         if parsed is None:
             error = ConfigError(f"the join URL is incomplete: copy it from {SCHEME} to its end, as it was printed")
             raise error.with_hint("`loscar invite` prints the join URL again on the server's machine")
-        iroh = IrohAddress.parse(parsed["iroh"]) if parsed["iroh"] else None
-        return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"], iroh)
+        return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"], parsed["iroh"] or "")
 
 
 def is_join_url(text: str) -> bool:

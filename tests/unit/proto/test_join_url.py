@@ -16,7 +16,6 @@ from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_cli.tls.join_urls import format_join_help
 from loscar_core.errors import AuthenticationError, ConfigError, JoinUrlError
 from loscar_core.options import DEFAULT_SERVER
-from loscar_proto.nat.address import IrohAddress
 from loscar_proto.rpc.address import parse_server, parse_servers
 from loscar_proto.rpc.auth import call_metadata, check_token
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer, compute_fingerprint, sign_token
@@ -197,13 +196,9 @@ def test_forged_tokens_are_rejected(issuer: JoinUrlIssuer) -> None:
         asyncio.run(check_token([], issuer))
 
 
-@pytest.mark.parametrize(
-    ("suffix", "relay"),
-    [("", None), ("@relay.example", "https://relay.example"), ("@http:10.0.0.1:3340", "http://10.0.0.1:3340")],
-)
-def test_iroh_address_is_parsed_beside_the_ordinary_addresses(suffix: str, relay: str | None) -> None:
+@pytest.mark.parametrize("suffix", ["", "@relay.example", "@http:10.0.0.1:3340"])
+def test_iroh_address_is_parsed_beside_the_ordinary_addresses(suffix: str) -> None:
     iroh = f"iroh:{'_' * 42}8{suffix}"
     url = JoinUrl.parse(f"loscar://iroh:1,b:2,{iroh}/{'f' * 43}.1.0.{'c' * 22}")
     assert url == "iroh:1,b:2"
-    assert url.iroh == IrohAddress(b"\xff" * 32, relay)
-    assert str(url.iroh) == iroh
+    assert url.iroh == iroh
