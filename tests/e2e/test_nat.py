@@ -269,3 +269,35 @@ def test_url_without_relay_finds_a_server_that_restarts_on_another_relay(run: Ho
     run.serve(other_relay)
     published.write_text(other_relay, encoding="ascii")
     run.wait_for_training(url, "relayed")
+
+
+@needs_iroh
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_launch_and_join_finish_between_two_homes_and_the_next_run_keeps_the_url(run: HomeRun, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT.replace("while True", "for epoch in range(4)"), encoding="utf-8")
+    launch = ["launch", "--nat", "--min-workers", "2", "--", sys.executable, "train.py"]
+
+    def read_join_line(desktop: Process) -> str:
+        desktop.wait_for_output("Dashboard")
+        return re.findall(r"loscar join (loscar://.*)", desktop.out + desktop.err)[0]
+
+    desktop = run.loscar("desktop", *launch, LOSCAR_RELAY=RELAY_URL)
+    line = read_join_line(desktop)
+    friend = run.start("friend", "sh", "-c", f"{sys.executable} -m loscar_cli join {line}")
+    assert friend.wait(120) == 0, friend.err
+    assert desktop.wait() == 0, desktop.err
+    assert re.search(r"friend.* joined .*(direct|relayed)", desktop.out + desktop.err)
+    wait_until(lambda: not run.homes.pids("friend") + run.homes.pids("desktop"), "no process is left")
+    assert read_join_line(run.loscar("desktop", *launch, LOSCAR_RELAY=RELAY_URL)) == line
+
+
+@needs_iroh
+@pytest.mark.slow
+def test_launch_without_internet_trains_and_warns_about_the_public_relays(run: HomeRun) -> None:
+    desktop = run.loscar(
+        "desktop", "launch", "--nat", "--no-split-work", "--", sys.executable, "train.py", LOSCAR_RELAY=""
+    )
+    desktop.wait_for_output("warning: the server cannot reach the public relays of iroh")
+    desktop.wait_for_output("loss")
+    assert re.search(r"loscar://192\.168\.1\.20:50051,iroh:[\w-]{43}/", desktop.out + desktop.err)
