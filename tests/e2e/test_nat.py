@@ -183,6 +183,7 @@ def test_run_between_two_homes_survives_restarts_of_both_sides(run: HomeRun, rou
     worker = run.join(url)
     before = run.wait_for_training(url, route)
     assert f"iroh address ({route}) replied" in output_of(run.loscar("friend", "doctor", url))
+    assert f"active, {route}" in output_of(run.loscar("friend", "status", url))
 
     server.signal(signal.SIGKILL)  # The worker gets no notice, and the next server has another UDP port.
     server.wait()
@@ -287,7 +288,7 @@ def test_launch_and_join_finish_between_two_homes_and_the_next_run_keeps_the_url
     friend = run.start("friend", "sh", "-c", f"{sys.executable} -m loscar_cli join {line}")
     assert friend.wait(120) == 0, friend.err
     assert desktop.wait() == 0, desktop.err
-    assert re.search(r"friend.* joined .*(direct|relayed)", desktop.out + desktop.err)
+    assert re.search(r"friend's connection is (direct|relayed)", desktop.out + desktop.err)
     wait_until(lambda: not run.homes.pids("friend") + run.homes.pids("desktop"), "no process is left")
     assert read_join_line(run.loscar("desktop", *launch, LOSCAR_RELAY=RELAY_URL)) == line
 

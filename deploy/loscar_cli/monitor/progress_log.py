@@ -25,6 +25,7 @@ class ProgressLog:
 
     def __init__(self) -> None:
         self._names: set[str] = set()
+        self._routes: dict[str, str] = {}
         self._warnings: tuple[str, ...] = ()
         self._next_line_s = EARLY_INTERVAL_S
 
@@ -42,6 +43,9 @@ class ProgressLog:
         names = {member.name for member in status.members}
         lines = [f"{name} joined" for name in sorted(names - self._names)]
         self._names |= names
+        routes = {member.name: member.route for member in status.members if member.route}
+        lines += [f"{name}'s connection is {route}" for name, route in sorted(routes.items() - self._routes.items())]
+        self._routes = routes
         # A new server knows no departure of the workers that have not reconnected yet.
         for departure in reversed(status.departures):
             if departure.name in self._names - names and departure.reason != LeaveReason.SERVER_STOPPED:

@@ -62,6 +62,8 @@ def format_member_cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
     values = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
     if member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * heartbeat_s:
         values["state"] = "silent"
+    elif member.route:
+        values["state"] += f", {member.route}"
     return list(values.values())
 
 
