@@ -120,7 +120,7 @@ class CommandParser(_Parser):
             args = args[:separator]
         settings = read_config_file(args)
         if "server" in positionals and "server" in settings:
-            self.set_defaults(server=settings.pop("server"))
+            self.set_defaults(server=str(settings.pop("server")))
         parsed, unknown = super().parse_known_args([*to_arguments(settings), *args], namespace)
         if "command" in positionals:
             if parsed.command and not command:

@@ -350,7 +350,7 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
         ("prometheus-client", "server --metrics 127.0.0.1:0", "metrics"),
         ("prometheus-client", "join --task digits --metrics 127.0.0.1:0", "metrics"),
         ("tensorboard", "run --report-to tensorboard", "tensorboard"),
-        ("wandb", "status --watch --report-to wandb", "wandb"),
+        ("wandb", "run --report-to wandb", "wandb"),
     ],
 )
 def test_missing_package_error_names_the_extra_to_install(

@@ -68,7 +68,7 @@ def test_paused_run_resumes_without_losing_contributions(
         assert saved.replica.position.round == held.last_round
         assert saved.replica.digest == held.digest
     else:
-        assert f"at 1:{held.last_round}, which the workers hold" in first.err
+        assert f"at round {held.last_round}, which the workers hold" in first.err
     assert not any(s.finished for s in crew.sessions.values())
     steps = {name: s.steps for name, s in crew.sessions.items()}
     crew.paused = {"w2"}

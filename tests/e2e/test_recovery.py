@@ -160,7 +160,7 @@ def test_worker_with_a_diverging_replica_leaves(processes: Processes, crew: Audi
     replica = engine_of(crew.sessions["bad"]).replica
     next_digest = replica.next_digest
     replica.next_digest = lambda *round_: next_digest(*round_) ^ 1  # type: ignore[method-assign]
-    with pytest.raises(ReplicaDivergedError, match="diverged from the global model again"):
+    with pytest.raises(ReplicaDivergedError, match="copy of the global model differs again"):
         crew.train_until(lambda: False, "the worker fails")
     bad = crew.sessions.pop("bad")
     crew.train_until(lambda: len(status_of(server.address).members) == 2, "the worker is removed")

@@ -5,14 +5,12 @@ from __future__ import annotations
 import sys
 import time
 from argparse import ArgumentParser, Namespace
-from contextlib import closing
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.strict_json import print_json_text
-from loscar_core.errors import ConfigError, ConnectError
+from loscar_core.errors import ConnectError
 
 if TYPE_CHECKING:
     from loscar_cli.monitor.display import StatusDisplay
@@ -28,23 +26,14 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--watch", action="store_true", help="update the status until the run finishes")
     parser.add_argument("--verbose", action="store_true", help="also show protocol details, such as rounds and latency")
     options.add_json_option(parser)
-    options.add_tracker_options(parser)
-    parser.add_argument("--output", metavar="DIR", type=Path, help="directory for --report-to (default: runs/RUN_ID)")
     options.add_client_security(parser)
 
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    from loscar_cli.monitor.trackers import check_trackers
     from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import AdminClient
     from loscar_proto.system import event_loops
-
-    if not args.watch and (args.report_to or args.output is not None):
-        raise ConfigError("--report-to and --output need --watch: they record the status over time")
-    if args.output is not None and not args.report_to:
-        raise ConfigError("--output is for the files of --report-to: give one")
-    check_trackers(args.report_to or ())
 
     async def show() -> None:
         async with AdminClient(parse_server(args.server), options.read_client_security(args)) as client:
@@ -70,28 +59,19 @@ async def _print_once(client: AdminClient, args: Namespace) -> None:
 
 
 async def _watch(client: AdminClient, args: Namespace) -> None:
-    """Display the status and pass it to the experiment trackers until the run finishes."""
+    """Display the status until the run finishes."""
     import asyncio
 
     from loscar_cli.monitor.display import StatusDisplay
     from loscar_cli.monitor.status_text import format_summary
-    from loscar_cli.monitor.trackers import open_trackers
-    from loscar_cli.run_dir.writer import RUNS_DIR
     from loscar_proto.convert.status_json import to_json
 
     status = await client.status()
-    short_id = status.run_id[:8]
-    with (
-        closing(open_trackers(args.report_to or (), args.output or RUNS_DIR / short_id, short_id)) as trackers,
-        StatusDisplay(sys.stdout, quiet=args.json, verbose=args.verbose) as display,
-    ):
-        trackers.settings(status.config)
+    with StatusDisplay(sys.stdout, quiet=args.json, verbose=args.verbose) as display:
         while True:
             if args.json:
                 print_json_text(to_json(status))
             display.show(status)
-            if status.elapsed_s >= 0:
-                trackers.record(status)
             if status.phase == "finished":
                 break
             await asyncio.sleep(REFRESH_S)

@@ -35,9 +35,6 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--slowdown", metavar="F[,F…]", default="1", help="how many times slower each worker is")
     options.add_json_option(parser)
     options.add_dataclass_options(parser.add_argument_group("fixed settings"), RunConfig, *CONFIG_OPTIONS)
-    command_group = parser.add_argument_group("values for the printed commands")
-    command_group.add_argument("--server", metavar="HOST:PORT", default="0.0.0.0:50051", help="address of the server")
-    command_group.add_argument("--task", default="digits", help="task that the workers will train")
 
 
 def read_scenario(args: Namespace) -> ClusterScenario:
@@ -65,19 +62,17 @@ def read_scenario(args: Namespace) -> ClusterScenario:
 def run(args: Namespace) -> int:
     require_package("torch", "lab")
     from loscar_cli.monitor.display import make_console
-    from loscar_lab.plan.estimate_output import CommandOptions, plan_to_json, print_plan
+    from loscar_lab.plan.estimate_output import plan_to_json, print_plan
     from loscar_lab.plan.run_estimator import estimate_run
-    from loscar_proto.rpc.address import parse_address
 
-    parse_address(args.server, "--server")
-    command_options = CommandOptions(args.server, args.task, args.step_time, args.link, args.slowdown)
+    emulation = ["--link", args.link, "--step-time", args.step_time, "--slowdown", args.slowdown]
     logging.disable(logging.WARNING)  # The simulated workers' messages are not about a run of the user.
     try:
         plan = estimate_run(read_scenario(args))
     finally:
         logging.disable(logging.NOTSET)
     if args.json:
-        print_json(plan_to_json(plan, command_options))
+        print_json(plan_to_json(plan, emulation))
     else:
-        print_plan(plan, command_options, make_console(sys.stdout))
+        print_plan(plan, emulation, make_console(sys.stdout))
     return 0

@@ -6,8 +6,7 @@ import math
 import re
 import shlex
 import textwrap
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from rich.console import Console
@@ -21,27 +20,8 @@ from loscar_core.units import format_bytes, format_duration, format_rate
 from loscar_lab.plan.run_estimator import DAY_S, RunEstimate
 from loscar_lab.speedup import describe_expected
 
-JOIN_URL_PLACEHOLDER = "JOIN_URL"
-_MAX_LISTED_WORKERS = 3
 _MAX_COMMAND_WIDTH = 110
 """Maximum line length of a printed command, unless the terminal is narrower."""
-_TRAINING_LOOP = """\
-import loscar
-
-with loscar.join("{address}", model) as session:
-    while not session.finished:
-        session.step(loss=train_step())"""
-
-
-@dataclass(frozen=True, slots=True)
-class CommandOptions:
-    """The unparsed values of the options that are copied into the printed commands."""
-
-    server: str
-    task: str
-    step_time: str
-    link: str
-    slowdown: str
 
 
 def round_timeout_s(plan: RunEstimate) -> float | None:
@@ -51,36 +31,24 @@ def round_timeout_s(plan: RunEstimate) -> float | None:
     return None if 1.5 * max_round_s <= ServerLimits().round_timeout_s else math.ceil(2 * max_round_s)
 
 
-def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[str, Any]:
-    """Return the commands that start the planned run.
+def build_commands(plan: RunEstimate, emulation: Sequence[str]) -> dict[str, str]:
+    """Return the commands `launch` and `join`, which start the planned run, and `try`, which emulates it.
 
-    The keys are `server`, `workers` (a list with one command per worker), `try` (an emulation on one machine) and
-    `loop` (the Python code that replaces the worker command in a custom training loop).
+    Args:
+        emulation: The options that describe the links and the workers' speeds to `loscar run`.
     """
     timeout_s = round_timeout_s(plan)
     options = to_arguments(to_settings(plan.scenario.config))
     if timeout_s is not None:
         options.append(f"--round-timeout={timeout_s:g}s")
-    host, _, port = command_options.server.rpartition(":")
-    listen, connect = ["--listen", command_options.server], command_options.server
-    if host not in ("127.0.0.1", "localhost", "[::1]"):
-        listen, connect = ["--listen", f"0.0.0.0:{port}"], JOIN_URL_PLACEHOLDER
-        listen += [] if host == "0.0.0.0" else ["--advertise", host]
-    count = str(plan.scenario.workers)
-    server = ["loscar", "server", *listen, "--min-workers", count, *options]
-    worker = ["loscar", "join", connect, "--task", command_options.task, "--num-partitions", count]
-    slots = [[*worker, "--name", f"w{i}", "--slot", str(i)] for i in range(plan.scenario.workers)]
-    local_run = ["loscar", "run", "--task", command_options.task, "--workers", count, "--link", command_options.link]
-    local_run += ["--step-time", command_options.step_time, "--slowdown", command_options.slowdown, *options]
     return {
-        "server": shlex.join(server),
-        "workers": [shlex.join(w) for w in slots],
-        "loop": _TRAINING_LOOP.format(address=connect),
-        "try": shlex.join(local_run),
+        "launch": shlex.join(["loscar", "launch", *options, "--", "python", "train.py"]),
+        "join": "loscar join JOIN_URL -- python train.py",
+        "try": shlex.join(["loscar", "run", "--workers", str(plan.scenario.workers), *emulation, *options]),
     }
 
 
-def plan_to_json(plan: RunEstimate, command_options: CommandOptions) -> dict[str, Any]:
+def plan_to_json(plan: RunEstimate, emulation: Sequence[str]) -> dict[str, Any]:
     """Return the estimate as a dictionary. Times are in seconds and sizes in bytes. Lists are per worker."""
     scenario = plan.scenario
     speedup_low, speedup_high = plan.speedup
@@ -121,11 +89,11 @@ def plan_to_json(plan: RunEstimate, command_options: CommandOptions) -> dict[str
         "start_seconds": plan.start_s,
         "final_round_seconds": plan.final_s,
         "round_timeout_seconds": round_timeout_s(plan),
-        "commands": build_commands(plan, command_options),
+        "commands": build_commands(plan, emulation),
     }
 
 
-def print_plan(plan: RunEstimate, command_options: CommandOptions, console: Console) -> None:
+def print_plan(plan: RunEstimate, emulation: Sequence[str], console: Console) -> None:
     """Print the run's predicted settings and costs as a table, followed by the commands that start it."""
     console.print(_table(plan))
 
@@ -137,18 +105,10 @@ def print_plan(plan: RunEstimate, command_options: CommandOptions, console: Cons
     if round_timeout_s(plan) is not None:
         remark = "--round-timeout is set because the default would close rounds while workers are still sending."
         print_text("\n" + textwrap.fill(remark, width))
-    lines = build_commands(plan, command_options)
-    workers = lines["workers"]
+    lines = build_commands(plan, emulation)
     print_text(f"\nTo try it on one machine:\n\n{_wrap_command(lines['try'], width)}")
-    print_text(f"\nTo run it:\n\n{_wrap_command(lines['server'], width)}")
-    for line in workers[:_MAX_LISTED_WORKERS]:
-        print_text(_wrap_command(line, width))
-    if len(workers) > _MAX_LISTED_WORKERS:
-        print_text(f"    # and so on, to --name w{len(workers) - 1} --slot {len(workers) - 1}")
-    if JOIN_URL_PLACEHOLDER in workers[0]:
-        print_text(f"\n{JOIN_URL_PLACEHOLDER} is the URL loscar://… that the server prints.")
-    print_text("\nTo use your own model, where train_step() takes one optimizer step and returns the loss:\n")
-    print_text(textwrap.indent(lines["loop"], "    "))
+    print_text(f"\nTo start it on the first machine:\n\n{_wrap_command(lines['launch'], width)}")
+    print_text(f"\nOn each other machine, with the join URL that this prints:\n\n{_wrap_command(lines['join'], width)}")
 
 
 def _wrap_command(line: str, width: int) -> str:

@@ -131,22 +131,6 @@ def test_both_trackers_record_metrics_of_local_run(processes: Processes, tmp_pat
 
 
 @pytest.mark.slow
-def test_status_watch_reports_distributed_run_to_tracker(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--min-workers", "2", "--local-steps", "5", "--duration", "3s", "--linger", "5m")
-    workers = [processes.loscar("join", *TINY, server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
-    flags = [server.address, "--watch", "--report-to", "tensorboard", "--output", str(tmp_path / "out")]
-    watcher = processes.loscar("status", *flags)
-    assert watcher.wait() == 0, watcher.err
-    assert [worker.wait() for worker in workers] == [0, 0]
-    scalars, text = read_tensorboard(tmp_path / "out" / "tensorboard")
-    assert "| local_steps | 5 |" in text
-    rounds = [point.round for point in scalars["run/elapsed_s"]]
-    assert rounds == sorted(rounds)
-    assert rounds[-1] > 1
-    assert all(0 < point.value < 10 for point in scalars["loss/w0"] + scalars["loss/w1"])
-
-
-@pytest.mark.slow
 def test_wandb_without_login_fails_before_run_starts(processes: Processes, tmp_path: Path) -> None:
     online = {**OFFLINE, "WANDB_MODE": "online", "HOME": str(tmp_path), "NETRC": str(tmp_path / "none")}
     flags = ["--workers", "1", "--output", str(tmp_path / "out"), "--report-to", "wandb"]
@@ -162,9 +146,7 @@ def test_wandb_without_login_fails_before_run_starts(processes: Processes, tmp_p
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        (["status", "--report-to", "wandb"], "need --watch"),
-        (["status", "--watch", "--output", "x"], "--output is for the files of --report-to"),
-        (["status", "--watch", "--report-to", "wandb", "--report-to", "wandb"], "--report-to wandb is given twice"),
+        (["run", "--report-to", "wandb", "--report-to", "wandb"], "--report-to wandb is given twice"),
     ],
 )
 def test_incompatible_options_are_rejected(flags: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import textwrap
 import tracemalloc
 from functools import partial
 from typing import Any
@@ -17,7 +16,7 @@ from processes import Processes
 
 from benchmarks import figures
 from benchmarks.speedup import speedup
-from loscar.tasks import load_task, task_names
+from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import WireDtype, encode
@@ -205,12 +204,7 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
 def test_simulated_run_matches_plan(setting: str, capsys: pytest.CaptureFixture[str]) -> None:
     model = load_task("digits").make_model(0)
     size = sum(p.numel() for p in model.parameters())
-    assert (
-        main(
-            ["plan", "--task", "digits", "--params", str(size), "--step-time", "20ms", *shlex.split(setting), "--json"]
-        )
-        == 0
-    )
+    assert main(["plan", "--params", str(size), "--step-time", "20ms", *shlex.split(setting), "--json"]) == 0
     plan = json.loads(capsys.readouterr().out)
     command = ["simulate", *shlex.split(plan["commands"]["try"])[2:]]
     assert main([*command, "--rounds", "40", "--final-round", "none", "--json"]) == 0
@@ -246,25 +240,19 @@ def test_round_timeout_is_raised_for_long_rounds() -> None:
 
 @pytest.mark.usefixtures("short_tuning")
 def test_json_output_and_commands_match_plan(capsys: pytest.CaptureFixture[str]) -> None:
-    extra_flags = ["--server", "train.example.org:50051", "--task", "my_task:make", "--density", "0.02", "--json"]
+    extra_flags = ["--density", "0.02", "--json"]
     assert main([*MODEL, "--params", "1M", *extra_flags]) == 0
     plan = json.loads(capsys.readouterr().out)
     lines = plan["commands"]
-    server = build_parser().parse_args(shlex.split(lines["server"])[1:])
+    launch = build_parser().parse_args(shlex.split(lines["launch"])[1:])
     attempt = build_parser().parse_args(shlex.split(lines["try"])[1:])
-    for args in (server, attempt):
+    for args in (launch, attempt):
         assert options.read_run_config(args) == RunConfig(density=0.02)
-        assert options.read_server_limits(args) == ServerLimits(
-            min_workers=options.read_server_limits(args).min_workers
-        )
+        assert options.explicit_options(ServerLimits, args) == {}
     assert plan["round_timeout_seconds"] is None
-    assert (server.listen, server.advertise, server.min_workers) == ("0.0.0.0:50051", "train.example.org", "8")
     assert (attempt.link, attempt.step_time, attempt.slowdown) == ("4g", "350ms", "1")
-    workers = [build_parser().parse_args(shlex.split(line)[1:]) for line in lines["workers"]]
-    assert [w.slot for w in workers] == [str(i) for i in range(8)]
-    for worker in workers:
-        assert (worker.server, worker.task, worker.num_partitions) == ("JOIN_URL", "my_task:make", "8")
-    assert 'with loscar.join("JOIN_URL", model) as session:' in lines["loop"].splitlines()
+    join = build_parser().parse_args(shlex.split(lines["join"])[1:])
+    assert (join.server, join.command) == ("JOIN_URL", launch.command)
 
     assert plan["server_bytes_in_per_day"] == pytest.approx(sum(plan["worker_bytes_up_per_day"]))
     assert plan["server_bytes_out_per_day"] == pytest.approx(sum(plan["worker_bytes_down_per_day"]))
@@ -274,14 +262,11 @@ def test_json_output_and_commands_match_plan(capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.usefixtures("short_tuning")
-def test_default_commands_name_a_builtin_task_and_a_complete_loop(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_is_followed_by_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*MODEL, "--params", "8000"]) == 0
-    table, *_, loop = printed = capsys.readouterr().out.split("\n\n")
-    assert table.startswith("expected speedup")
-    tasks = re.findall(r"--task (\S+)", "".join(printed))
-    assert len(tasks) == 4, "one command to try the run, and one for each of the three listed workers"
-    assert set(tasks) <= set(task_names())
-    compile(textwrap.dedent(loop), "loop", "exec")
+    printed = capsys.readouterr().out
+    assert printed.startswith("expected speedup")
+    assert re.findall(r"^    loscar (\w+) ", printed, re.MULTILINE) == ["run", "launch", "join"]
 
 
 def test_heartbeat_traffic_matches_full_report_size() -> None:
@@ -314,7 +299,6 @@ WRONG = [
     (["--selection", "some"], "--selection must be one of"),
     (["--local-steps", "0", "--overlap-steps", "0"], "would average without ever training"),
     (["--overlap-steps", "some"], "--overlap-steps must be a number of steps or auto, got 'some'"),
-    (["--server", "nowhere"], "--server"),
 ]
 
 
