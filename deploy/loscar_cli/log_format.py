@@ -14,6 +14,7 @@ import os
 import shutil
 import sys
 import threading
+from collections.abc import Callable
 from datetime import datetime, timezone
 from types import TracebackType
 from typing import Any
@@ -65,6 +66,23 @@ class JsonFormatter(logging.Formatter):
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line)
+
+
+class WarningRelay(logging.Handler):
+    """Passes the text of each warning to a function, including those from before `connect` was called."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._pending: list[str] = []
+        self._deliver: Callable[[str], None] = self._pending.append
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._deliver(record.getMessage())
+
+    def connect(self, deliver: Callable[[str], None]) -> None:
+        self._deliver = deliver
+        for text in self._pending:
+            deliver(text)
 
 
 _json_formatter: JsonFormatter | None = None

@@ -262,14 +262,14 @@ class ServerProcess:
         if self._event_log is not None:
             self._event_log.close()
 
-    def check_final_model_saved(self) -> None:
-        """Raise `ResourceError` if checkpoints are enabled but the final model is not in one. Call after `close`."""
+    def check_saved(self, what: str) -> None:
+        """Raise `ResourceError` about `what` if checkpoints are enabled, but lack the model. Call after `close`."""
         replica = self.service.machine.replica
         if self._saver is None or replica is None:
             return
         if replica.position not in (self._saved_position, self._resumed_position):
             raise ResourceError(
-                f"the final model of run {self.service.machine.run_name} is not in {self._options.checkpoint_dir}: "
+                f"{what} of run {self.service.machine.run_name} is not in {self._options.checkpoint_dir}: "
                 "only its workers may have it"
             )
 
@@ -307,7 +307,7 @@ async def serve(
 
     Raises:
         ServerLostError: The server stepped down.
-        ResourceError: The run finished, but its final checkpoint could not be written.
+        ResourceError: The last checkpoint could not be written.
     """
     loop = asyncio.get_running_loop()
     process = ServerProcess(options, None if metrics is None else metrics.record)
@@ -360,6 +360,7 @@ async def serve(
         if not run_task.done():
             await process.close()
             process.log_paused()
+            process.check_saved("the latest progress")
             return True
         run_task.result()
         linger_task = asyncio.create_task(exit_requested.wait())
@@ -372,7 +373,7 @@ async def serve(
         run_task.cancel()
         pause_task.cancel()
         await process.close()
-    process.check_final_model_saved()
+    process.check_saved("the final model")
     return False
 
 

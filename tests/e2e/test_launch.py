@@ -19,12 +19,12 @@ from paths import ROOT
 from processes import Process, Processes, alive, descendants, wait_until
 from safetensors.torch import load_file
 
-from loscar_core.errors import ConfigError, ConnectError, PortInUseError
+from loscar_core.errors import ConfigError, ConnectError, PortInUseError, ResourceError
 
 pytestmark = pytest.mark.timeout(300)
 
 WAIT_S = 120
-STEPS = 400
+STEPS = 300
 COMMAND = sys.executable, "train.py", str(STEPS)
 LOOPBACK = "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1"
 
@@ -78,7 +78,7 @@ def old_pc(processes: Processes, tmp_path: Path) -> Machine:
 
 
 def join_line(launch: Process) -> str:
-    launch.wait_for_output("Dashboard: ", WAIT_S)
+    launch.wait_for_output("Dashboard: http://127.0.0.1:", WAIT_S)
     return re.findall(r"^ +(loscar join .*)$", launch.err, re.MULTILINE)[0]
 
 
@@ -201,6 +201,17 @@ def test_other_machine_finishes_the_run_after_the_first_script_has_failed(deskto
     assert "Finished" in launch.err
     saved = load_file(desktop.directory / ".loscar/run-1/model.safetensors")
     torch.testing.assert_close(saved, dict(old_pc.result()["model"]), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_checkpoint_that_cannot_be_written_is_reported_on_the_terminal(desktop: Machine) -> None:
+    launch = start_slowly(desktop, "--checkpoint-every", "1s")
+    (desktop.directory / ".loscar/run-1/checkpoints").rename(desktop.directory / "moved")
+    launch.wait_for_output("warning: no checkpoint could be written", WAIT_S)
+    os.killpg(launch.pid, signal.SIGINT)
+    assert launch.wait(WAIT_S) == ResourceError.exit_code
+    assert "the latest progress of run run-1 is not in" in launch.err
+    assert "Saved" not in launch.err
 
 
 @pytest.mark.slow

@@ -69,6 +69,8 @@ def run(args: Namespace) -> int:
         from loscar_proto.system.memory import tune_malloc_for_server
         from loscar_server.process import ServerProcess, serve
 
+    # Few users read the server's log, so the status also shows problems such as a full disk.
+    log.addHandler(warnings := log_format.WarningRelay())
     tune_malloc_for_server()
     threadpool_limits(1, "blas")  # The outer step's matrices are small, so further threads would only spin.
     config = options.read_run_config(args)
@@ -111,6 +113,7 @@ def run(args: Namespace) -> int:
         tasks = []  # The event loop references tasks only weakly. It cancels them when it ends.
 
         def on_ready(process: ServerProcess) -> None:
+            warnings.connect(process.service.machine.accountant.add_warning)
             tasks.append(asyncio.create_task(log_progress(process.service.current_status), name="progress log"))
             if run_writer is not None:
                 run_writer.start(process.service)
