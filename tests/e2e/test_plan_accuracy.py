@@ -17,7 +17,7 @@ from processes import Processes
 from loscar.tasks import load_task
 
 WORKERS, ROUNDS = 2, 6
-SETTING = ["--task", "digits", "--workers", str(WORKERS), "--step-time", "40ms", "--link", "rtt=200ms,rate=100kbit"]
+SETTING = ["--workers", str(WORKERS), "--step-time", "40ms", "--link", "rtt=200ms,rate=100kbit"]
 SETTING += ["--density", "0.5", "--wire-dtype", "bfloat16"]
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
