@@ -1,0 +1,164 @@
+"""Follows the quickstart and the LoRA tutorial with smaller models, in one directory for each of two machines."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+from doc_pages import ROOT, fences, shown_commands
+from processes import Process, Processes
+from safetensors.torch import load_file
+
+QUICKSTART = ROOT / "docs" / "quickstart.md"
+TUTORIAL = ROOT / "docs" / "tutorial-lora.md"
+TUTORIAL_SCRIPT = "examples/finetune_smollm.py"
+WAIT_S = 200.0
+
+SLOW_DOWN = """\
+import os, time
+from torch.optim.optimizer import register_optimizer_step_post_hook
+register_optimizer_step_post_hook(lambda *_: time.sleep(2 * os.path.exists("../slow")))
+"""
+"""Precedes each script, so that a run does not end before the second machine has joined."""
+
+
+class TwoMachines:
+    """Runs the commands of a page in the directories `desktop` and `old-pc`.
+
+    Attributes:
+        join_urls: The join URL that each launch has printed.
+    """
+
+    def __init__(self, processes: Processes, directory: Path) -> None:
+        self.directories = directory / "desktop", directory / "old-pc"
+        self.join_urls: list[str] = []
+        self._processes = processes
+        self._slow = directory / "slow"
+
+    def write(self, name: str, text: str) -> None:
+        """Create the same file on both machines."""
+        for directory in self.directories:
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).write_text(text, encoding="utf-8")
+
+    def launch(self, command: str) -> Process:
+        """Launch on the loopback interface. `--nat` is dropped, because it needs a relay."""
+        options = "--listen 127.0.0.1:0 --advertise 127.0.0.1 --name desktop"
+        command = command.replace(" --nat ", " ").replace(" -- ", f" {options} -- ")
+        launch = self._processes.shell(command, self.directories[0])
+        launch.wait_for_output("Dashboard:", WAIT_S)
+        self.join_urls.append(re.findall(r"loscar://\S+", launch.err)[0])
+        return launch
+
+    def start_both(self, launch_command: str, join_command: str) -> tuple[Process, Process]:
+        """Run both commands, and return once both machines are training slowly."""
+        self._slow.touch()
+        launch = self.launch(launch_command)
+        join_command = join_command.replace("JOIN_URL", self.join_urls[-1])
+        assert join_command in launch.err, "the page shows another command than launch prints"
+        join = self._processes.shell(join_command.replace(" -- ", " --name old-pc -- "), self.directories[1])
+        launch.wait_for_output("old-pc joined", WAIT_S)
+        return launch, join
+
+    def finish(self, *commands: Process) -> None:
+        """Let the commands train at full speed until they have succeeded."""
+        self._slow.unlink()
+        for command in commands:
+            assert command.wait(WAIT_S) == 0, command.err
+
+
+@pytest.fixture
+def machines(processes: Processes, tmp_path: Path) -> TwoMachines:
+    return TwoMachines(processes, tmp_path)
+
+
+def python_blocks(page: Path) -> list[str]:
+    return [body for language, body in fences(page) if language == "python"]
+
+
+def loscar_commands(page: Path) -> list[str]:
+    return [command for command in shown_commands(page) if command.startswith("loscar ")]
+
+
+def replace_once(text: str, old: str, new: str) -> str:
+    assert text.count(old) == 1, old
+    return text.replace(old, new)
+
+
+@pytest.mark.parametrize("page", [QUICKSTART, TUTORIAL], ids=lambda page: page.stem)
+def test_training_script_does_not_mention_loscar(page: Path) -> None:
+    assert "loscar" not in python_blocks(page)[0].lower()
+
+
+def test_tutorial_shows_the_script_of_the_repository() -> None:
+    assert python_blocks(TUTORIAL)[0] == (ROOT / TUTORIAL_SCRIPT).read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_quickstart_saves_the_same_trained_model_on_both_machines(machines: TwoMachines) -> None:
+    [script] = python_blocks(QUICKSTART)
+    machines.write("train.py", SLOW_DOWN + replace_once(script, "33_000", "5_096"))
+    commands = machines.start_both(*loscar_commands(QUICKSTART))
+    machines.finish(*commands)
+    desktop, old_pc = (torch.load(directory / "model.pt") for directory in machines.directories)
+    torch.testing.assert_close(desktop, old_pc, rtol=0, atol=0)
+    for command in commands:
+        [loss] = re.findall(r"^validation loss: (\S+)$", command.out, re.MULTILINE)
+        assert float(loss) < 2.0  # Guessing gives ln 16 = 2.77.
+
+
+def save_tiny_language_model(directory: Path) -> None:
+    """Save a randomly initialized model and a byte tokenizer in the Hugging Face format."""
+    from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
+
+    tokenizer = ByT5Tokenizer()
+    tokenizer.save_pretrained(directory)
+    config = GPT2Config(vocab_size=len(tokenizer), n_positions=128, n_embd=16, n_layer=1, n_head=2)
+    GPT2LMHeadModel(config).save_pretrained(directory)
+
+
+def take_common_adapter(machines: TwoMachines) -> dict[str, torch.Tensor]:
+    """Check that both machines have saved the same adapter, delete it, and return its tensors."""
+    desktop, old_pc = (load_file(directory / "adapter/adapter_model.safetensors") for directory in machines.directories)
+    torch.testing.assert_close(desktop, old_pc, rtol=0, atol=0)
+    for directory in machines.directories:
+        shutil.rmtree(directory / "adapter")
+    return desktop
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_tutorial_trains_generates_and_resumes_a_second_run(
+    machines: TwoMachines, processes: Processes, tmp_path: Path
+) -> None:
+    pytest.importorskip("peft")
+    save_tiny_language_model(tmp_path / "base")
+    script, generation_script = python_blocks(TUTORIAL)
+    machines.write(TUTORIAL_SCRIPT, SLOW_DOWN + replace_once(script, "HuggingFaceTB/SmolLM2-135M", "../base"))
+    machines.write("proto/SPEC.md", (ROOT / "proto" / "SPEC.md").read_text(encoding="utf-8")[:25_000])
+    machines.write("book.txt", "Dear neighbour, your cat has eaten my fish again.\n" * 500)
+    machines.write("generate.py", generation_script)
+    first_launch, first_join, second_launch, second_join = loscar_commands(TUTORIAL)
+
+    machines.finish(*machines.start_both(first_launch, first_join))
+    generation = processes.python("generate.py", cwd=machines.directories[1])
+    assert generation.wait(WAIT_S) == 0, generation.err
+    assert generation.out.startswith("When a worker joins,")
+    first_adapter = take_common_adapter(machines)
+
+    launch, join = machines.start_both(second_launch, second_join)
+    launch.signal(signal.SIGINT)
+    launch.wait(WAIT_S)
+    resumed = machines.launch(second_launch)
+    assert "Resuming run-2" in resumed.err
+    resumed.wait_for_output("desktop joined", WAIT_S)
+    machines.finish(resumed, join)
+    second_adapter = take_common_adapter(machines)
+    assert not any(torch.equal(tensor, second_adapter[name]) for name, tensor in first_adapter.items())
+    assert len(set(machines.join_urls)) == 1
+    assert (machines.directories[0] / ".loscar" / "run-1" / "report.html").is_file()
