@@ -178,6 +178,7 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
     events = page.locator("#events li")
     playwright.expect(events.filter(has_text="victim joined")).to_have_count(1)
     playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(1)
+    playwright.expect(page.locator("#loss li", has_text="victim")).to_be_visible()
     active = int(tile(page, "workers").split()[0])
     victim.signal(signal.SIGKILL)
     left = events.filter(has_text="victim left")

@@ -315,7 +315,7 @@ def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
         terminal.read_until(r"w1[ │┃]+active[^\n]*\n")
         # The table is redrawn in place by moving the cursor up.
         terminal.read_until(r"\x1b\[\d*A")
-        terminal.read_until(r"total steps/s\x1b\[0m \x1b\[1m[1-9]")
+        terminal.read_until(r"step\x1b\[0m \x1b\[1m[1-9]")
         assert "device" in terminal.text, "the table's header is missing"
         children = descendants(terminal.popen.pid)
         terminal.press_ctrl_c()
