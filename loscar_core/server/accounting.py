@@ -17,8 +17,8 @@ from loscar_core.protocol.messages import WorkerReport, WorkReport
 MAX_ACCOUNTS = 1024
 MAX_WARNINGS = 16
 LOSS_WINDOW_BATCHES = 16
-CURRENT_LOSS_S = 10.0
-"""A worker's loss counts for the run if it is at most this much older than the latest loss."""
+RECENT_WORK_S = 10.0
+"""A worker whose last batch is this much older than another worker's is no longer considered to be training."""
 
 MIN_RATE_WINDOW_S = 6.0
 """Shortest time over which a rate is measured, because progress arrives only with heartbeats."""
@@ -131,7 +131,7 @@ class Accountant:
     def loss(self) -> float | None:
         """The mean of the workers' recent training losses, weighted by their batches."""
         latest_s = max((worker.advanced_s for worker in self.workers.values()), default=0.0)
-        recent = (worker for worker in self.workers.values() if worker.advanced_s >= latest_s - CURRENT_LOSS_S)
+        recent = (worker for worker in self.workers.values() if worker.advanced_s >= latest_s - RECENT_WORK_S)
         losses = [(worker.loss, worker.total.batches) for worker in recent if worker.loss is not None]
         num_batches = sum(batches for _, batches in losses)
         return sum(loss * (batches / num_batches) for loss, batches in losses) if losses else None
@@ -159,7 +159,9 @@ class Accountant:
         for name, amount in others.items():
             saved_s = (alone_s - duration_s) * amount / others_work
             helps = saved_s >= MIN_SAVED_FRACTION * duration_s
-            member_s = duration_s - self.account.outage_s - self.workers[name].joined_s
-            is_decided = helps or is_final or member_s >= max(MIN_JUDGED_S, MIN_JUDGED_FRACTION * duration_s)
+            worker = self.workers[name]
+            is_new = worker.advanced_s - worker.joined_s < max(MIN_JUDGED_S, MIN_JUDGED_FRACTION * duration_s)
+            replaces_fastest = worker.advanced_s > self.workers[fastest].advanced_s + RECENT_WORK_S
+            is_decided = helps or is_final or not (is_new or replaces_fastest)
             shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None)
         return Gain(shares, fastest, alone_s)

@@ -42,6 +42,16 @@ def test_new_worker_is_not_judged_at_once() -> None:
     assert accountant.estimate_gain(1000.0, None, is_final=False).shares["new"].helps is None
 
 
+def test_slow_worker_is_not_called_unhelpful_while_it_trains_in_place_of_the_fastest() -> None:
+    accountant = Accountant()
+    record(accountant, "slow", 1, 4.0)
+    record(accountant, "slow", 25, 4.0, at_s=100.0)
+    record(accountant, "fast", 75, 1.0, at_s=100.0)
+    assert accountant.estimate_gain(100.0, None, is_final=False).shares["slow"].helps is False
+    record(accountant, "slow", 50, 4.0, at_s=200.0)
+    assert accountant.estimate_gain(200.0, None, is_final=False).shares["slow"].helps is None
+
+
 def test_work_of_restarted_workers_and_servers_counts_once() -> None:
     accountant = Accountant()
     record(accountant, "a", 30, 1.0)
