@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from loscar._sync.retry_policy import RetryPolicy
 from loscar_cli.log_format import announce
@@ -20,6 +20,9 @@ POLL_INTERVAL_S = 1.0
 
 MAX_MEMBERS_PER_SECOND = 8
 """Every machine polls the status of all workers, so the interval grows with their number."""
+
+FINAL_REFRESH_TIMEOUT_S = 2.0
+"""The server of a finished run may be gone, and a tunnel or firewall does not refuse the connection."""
 
 
 class RunMonitor:
@@ -51,7 +54,8 @@ class RunMonitor:
 
     async def summarize(self) -> None:
         """Print the summary of the run if it has finished."""
-        await self.refresh()
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self.refresh(), FINAL_REFRESH_TIMEOUT_S if self.is_finished else None)
         if self.is_finished:
             announce(*format_summary(self.status).splitlines())
 
