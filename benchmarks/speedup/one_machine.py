@@ -36,7 +36,7 @@ class Result(NamedTuple):
 
 def train(kind: str, seed: int, steps: int, *, launches: bool) -> Result:
     """Run one script in a new directory, and exit with its output if it fails."""
-    prefix = _bench.loscar(["launch", "--listen", "127.0.0.1:0", "--"]) if launches else []
+    prefix = _bench.loscar(["launch", "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1", "--"]) if launches else []
     command = [*prefix, sys.executable, str(SCRIPT), kind, str(seed), str(steps)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory() as directory:

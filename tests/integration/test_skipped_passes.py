@@ -93,6 +93,33 @@ def compiled_loss(logits: Tensor, tokens: Tensor) -> Tensor:
     return torch.compile(cross_entropy, backend="eager")(logits, tokens)
 
 
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_only_the_pass_before_a_skipped_one_is_recorded(
+    is_announced: bool, split_run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A skip comes unannounced if the server withdraws an assignment. That pass must then compute its output."""
+
+    def begin_pass(splitter: WorkSplitter, batch: Any) -> float:
+        splitter.owns_next_step = batch.step < 9 + (not is_announced)
+        return float(batch.step < 10)
+
+    monkeypatch.setattr(WorkSplitter, "begin_pass", begin_pass)
+    model = Copier()
+    optimizer = SGD(model.parameters(), 1e-6)
+    is_plain = []
+    with split_run:
+        for _ in range(STEPS):
+            tokens = torch.randint(VOCABULARY, (4, 5))
+            logits = model(tokens)
+            is_plain.append(type(logits) is Tensor)
+            loss = cross_entropy(logits, tokens)
+            loss.backward()
+            optimizer.step()
+            assert loss.item() == pytest.approx(COPIER_LOSS, abs=0.01)
+    assert all(is_plain[2:9])
+    assert model.calls[0] == 10 + (not is_announced)
+
+
 @pytest.mark.parametrize("loss_function", [cross_entropy, masked_mean, reshaped_labels, compiled_loss])
 def test_logged_loss_is_right_with_variable_lengths(loss_function: Callable[..., Tensor], split_run: Any) -> None:
     model = Copier(sparse=True)

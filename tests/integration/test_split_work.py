@@ -149,6 +149,27 @@ def test_late_and_resumed_workers_start_at_the_position_of_the_run_and_survive_a
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("kind", "library"), [("epochs", "torch"), ("trainer", "transformers")])
+def test_second_worker_joins_a_lone_one_in_a_later_epoch_and_shares_the_rest(
+    kind: str, library: str, processes: Processes, tmp_path: Path
+) -> None:
+    pytest.importorskip(library)
+    fleet = Fleet(processes, processes.server("--min-workers", "1", "--split-work"), kind, tmp_path)
+    fleet.start("first", 0.05, MEET_AT="50")
+    wait_until(lambda: list(tmp_path.glob("*.started")), "the first worker has trained alone", WORKER_DEADLINE_S)
+    fleet.start("late", 0.05, MEET_AT=str(ACCUMULATION + 1))
+    first, late = records = fleet.results("first", "late")
+
+    counts = count_batches(records)
+    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, (STEPS + 1) * ACCUMULATION)
+    assert len(late["trained"]) > 3 * ACCUMULATION
+    assert first["test_loss"] == late["test_loss"] < 1.0
+    for process in (fleet.server, *fleet.workers.values()):
+        assert f"{STEPS * ACCUMULATION} trained, 0 repeated, 0 never trained" in process.err
+        assert not re.search("replaced|steps/s and|dropping|straggler", process.err)
+
+
+@pytest.mark.slow
 def test_restarted_server_continues_at_the_saved_position(processes: Processes, tmp_path: Path) -> None:
     flags = "--min-workers", "1", "--steps", str(STEPS), "--checkpoint-dir", str(tmp_path / "run"), "--resume"
     flags += "--checkpoint-every", "200ms", "--recovery-timeout", "1s"

@@ -29,6 +29,7 @@ MAX_SAMPLED_VALUES = 1024
 
 MAX_GRADIENT_TENSORS = 16
 MAX_HASHED_TENSORS = 8
+MAX_HASHED_INTEGERS = 128
 
 MAX_HASHED_FLOATS = 16
 """Few values are unlikely to include one that two machines round differently."""
@@ -113,7 +114,7 @@ class BatchHasher:
         """
         with suppress(Exception):  # A tensor subclass may not support these operations.
             tensors = list(islice(iter_tensors(data), MAX_HASHED_TENSORS))
-            integers = [_sample(tensor) for tensor in tensors if not tensor.is_floating_point()]
+            integers = [_sample(tensor, MAX_HASHED_INTEGERS) for tensor in tensors if not tensor.is_floating_point()]
             summary = _digest(integers)
             is_constant = summary == self._previous_integers
             self._previous_integers = summary

@@ -162,7 +162,7 @@ class _ModelCall:
     """What is known about the calls of a module from one call site.
 
     Attributes:
-        output: The output of the last computed call, or None while the next one is being computed.
+        output: The output of the last computed call, or None if it was not recorded or the next one is being computed.
         free_inputs: Positions of the input tensors whose first dimension has changed without changing the output's.
         changed_attribute: An attribute that the last checked computation has changed, or None.
     """
@@ -251,6 +251,7 @@ class OutputReplay:
     Args:
         parameters: The trained parameters.
         should_skip: Returns whether the pass with these inputs is skipped. It must give one answer until `end_pass`.
+        needs_recording: Returns whether a skipped pass may follow the current one. Recording takes time.
         is_training: Returns whether the run still trains. Afterward, the script's training metrics have no meaning.
         random_numbers: The generators for code that only some machines run.
 
@@ -267,6 +268,7 @@ class OutputReplay:
         self,
         parameters: list[Tensor],
         should_skip: Callable[[object], bool],
+        needs_recording: Callable[[], bool],
         is_training: Callable[[], bool],
         random_numbers: OwnRandomNumbers,
     ) -> None:
@@ -276,6 +278,7 @@ class OutputReplay:
         self.num_computed_calls = 0
         self.reasons_to_compute: Counter[str] = Counter()
         self._should_skip = should_skip
+        self._needs_recording = needs_recording
         self._random_numbers = random_numbers
         self._is_training = is_training
         self._trained_ids = set(map(id, parameters))
@@ -393,7 +396,7 @@ class OutputReplay:
                 self.compute_replayed(tensor.pass_number, KEEPS_VALUES)  # Such as the hidden state of an RNN.
         known = self._calls.setdefault(site, _ModelCall())
         is_training = site in self._training_sites
-        if is_training and known.output is not None:
+        if is_training and (known.output is not None or not self._should_skip((args, kwargs))):
             is_skipped = self._should_skip((args, kwargs))
             if not self.was_called:
                 self._begin_pass(is_skipped=is_skipped)
@@ -406,6 +409,8 @@ class OutputReplay:
             self._repetitions.clear()  # An evaluation with gradients must not make the recordings grow.
         known.output = None  # Free the old output before the model allocates a new one.
         value = self._compute(known, module, call, args, kwargs)
+        if is_training and not self._needs_recording():
+            return value
         known.record(_Recording(value), shapes)
         if not is_training:
             for leaf in pytree.tree_leaves(value):

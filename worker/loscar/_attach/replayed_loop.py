@@ -62,6 +62,7 @@ class ReplayedLoop(ScriptLoop):
         self._replay = OutputReplay(
             self._parameters,
             should_skip=lambda inputs: not self._pass_weight(inputs),
+            needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
             is_training=lambda: not session.finished,
             random_numbers=self._random_numbers,
         )

@@ -103,6 +103,7 @@ class WorkSplitter:
         total_steps: Number of steps that the script is expected to take, or 0 if it is unknown.
         takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
         slow_skip_remedy: What the user can do if skipping is slow; empty if nothing helps.
+        owns_next_step: Whether this worker computes at least a whole step after the current pass.
         has_ended_run: Whether `finish` was called while the run was still training.
     """
 
@@ -115,6 +116,7 @@ class WorkSplitter:
         self.total_steps = config.steps or 0
         self.takes_whole_steps = False
         self.slow_skip_remedy = ""
+        self.owns_next_step = False
         self.has_ended_run = False
         self._session = session
         self._connection = servers.primary_connection
@@ -189,6 +191,8 @@ class WorkSplitter:
             is_own = self._wait_for_assignment(batch)
             self._cursor.begin(batch.step, batch.index, self._per_step, is_own=is_own)
             stride = self._cursor.stride if is_own else 0.0
+            start, stop = next(iter(self._cursor.upcoming), (0, 0))
+            self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
         self._num_passes += 1
         self._num_computed += is_own
         if is_own and self._num_computed == EFFICIENCY_CHECK_PASSES:
