@@ -107,7 +107,7 @@ class ContributionWeighting:
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
         leader = max(speeds, key=speeds.__getitem__, default="")
-        is_script_alone = self._splits_work and num_working < 2  # Its training stays as its author has tuned it.
+        is_alone = self._splits_work and num_working < 2  # A script's own training stays as its author has tuned it.
         return BucketWeights(
             scales=tuple(0.0 if name in suspects else self._scale(name, leader) for name in rms_by_worker),
             total_weight=max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing)),
@@ -117,9 +117,7 @@ class ContributionWeighting:
             extrapolation_exponent=EXTRAPOLATION_EXPONENT
             if plan.kind is RoundKind.TRAIN and not plan.is_top_k
             else 0.0,
-            outer_step=None
-            if is_script_alone
-            else self._plan_outer_step(plan, bucket, rms_by_worker.keys() - suspects),
+            outer_step=None if is_alone else self._plan_outer_step(plan, bucket, rms_by_worker.keys() - suspects),
         )
 
     def _scale(self, name: str, leader: str) -> float:

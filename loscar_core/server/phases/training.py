@@ -273,12 +273,8 @@ class Training(PhaseHandler):
         """Ask a lone worker for its progress at once if another worker has joined, or the run is about to end."""
         aggregator = self.aggregator
         is_needed = len(self.members) > 1 or self.server.ending.stop_reason is not None
-        if (
-            aggregator.has_lone_worker
-            and is_needed
-            and self.now < aggregator.pause_end_s
-            and not aggregator.is_final_round
-        ):
+        is_pausing = self.now < aggregator.pause_end_s and not aggregator.is_final_round
+        if aggregator.has_lone_worker and is_pausing and is_needed:
             aggregator.tuner.pause_s = 0.0
             aggregator.pause_end_s = self.now
             self._announce()

@@ -152,12 +152,12 @@ class WorkSplitter:
 
     def try_take_lead(self) -> bool:
         """Move a restarted run forward to this script, if that has resumed from a later checkpoint than the server."""
-        welcome = self._sync.communicator.status.welcome
-        assert welcome is not None
-        is_restart = bool(welcome.recovering or welcome.pending_workers) and not self._applies_first_step
-        if not is_restart or self._cursor.position < welcome.steps * TICKS_PER_STEP:
+        run = self._sync.communicator.status
+        is_restart = run.welcome is not None and (run.welcome.recovering or run.welcome.pending_workers > 0)
+        run_position = max(run.global_steps, run.step_offset or 0) * TICKS_PER_STEP
+        if not is_restart or self._applies_first_step or self._cursor.position < run_position:
             return False
-        self._cursor.position = welcome.steps * TICKS_PER_STEP  # The first step marks the steps in between as done.
+        self._cursor.position = run_position  # The first step marks the steps in between as done.
         self._applies_first_step = True
         return True
 
