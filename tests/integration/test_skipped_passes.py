@@ -112,12 +112,13 @@ def test_only_the_pass_before_a_skipped_one_is_recorded(
             tokens = torch.randint(VOCABULARY, (4, 5))
             logits = model(tokens)
             is_plain.append(type(logits) is Tensor)
+            num_calls = model.calls[0]  # The end of the loop computes the output that the script still holds.
             loss = cross_entropy(logits, tokens)
             loss.backward()
             optimizer.step()
             assert loss.item() == pytest.approx(COPIER_LOSS, abs=0.01)
     assert all(is_plain[2:9])
-    assert model.calls[0] == 10 + (not is_announced)
+    assert num_calls == 10 + (not is_announced)
 
 
 @pytest.mark.parametrize("loss_function", [cross_entropy, masked_mean, reshaped_labels, compiled_loss])
