@@ -9,7 +9,7 @@ from pathlib import Path
 import lone_script
 import pytest
 import torch
-from processes import Process, Processes, Server, kill_tree, status_of, wait_until
+from processes import Process, Processes, Server, descendants, status_of, wait_until
 from torch import Tensor
 
 from loscar_core.data.micro_batches import TICKS_PER_STEP
@@ -122,7 +122,9 @@ def test_killed_run_resumes_without_omitting_steps(
     expected, expected_loss = machine.train_alone()
     worker.wait_for_output("at the fault", DEADLINE_S)
     wait_until(lambda: status_of(machine.server.address).step == 65, "the server knows of all steps")
-    kill_tree(worker.popen)
+    for process in descendants(worker.pid):  # A script that outlives `loscar join` would still send its steps.
+        process.kill()
+    worker.wait()
     saved = machine.stop_server()
     steps = saved.replica.steps
     assert (saved.micro_batches.done, saved.micro_batches.num_trained) == (((0, steps * TICKS_PER_STEP),), steps)
