@@ -24,12 +24,16 @@ class _FirstBatch:
     num_passes: int
 
 
+_lengths: WeakKeyDictionary[LoaderIterator, int] = WeakKeyDictionary()
+
+
 def _length(iterator: LoaderIterator) -> int:
-    """Return the number of batches in an epoch, or 0 if it is unknown."""
-    if not isinstance(iterator._dataset, IterableDataset):
+    """Return the number of batches in an epoch, or 0 if it is unknown. A sampler may take long to count them."""
+    if iterator not in _lengths:
+        _lengths[iterator] = 0
         with suppress(TypeError, NotImplementedError):
-            return len(iterator)
-    return 0
+            _lengths[iterator] = 0 if isinstance(iterator._dataset, IterableDataset) else len(iterator)
+    return _lengths[iterator]
 
 
 class LoaderWatcher:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, SupportsFloat
 from weakref import WeakSet
 
@@ -47,9 +48,9 @@ class ValidationObserver:
         return results
 
     def _report(self, metrics: Mapping[str, Any]) -> None:
-        names = list(filter(LOSS_NAME.match, metrics))
-        if names:  # The longer names belong to parts of the loss.
-            self.on_loss(float(metrics[min(names, key=len)]))
+        # Longer names belong to parts of the loss. A missing or non-scalar value must not stop the training.
+        with suppress(TypeError, ValueError, RuntimeError):
+            self.on_loss(float(metrics[min(filter(LOSS_NAME.match, metrics), key=len)]))
 
 
 def log_validation_loss(loss: SupportsFloat) -> None:
