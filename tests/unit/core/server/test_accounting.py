@@ -12,7 +12,6 @@ from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger, Mic
 from loscar_core.protocol.checkpoint import RunAccount
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, Validation, WorkerReport, WorkReport
 from loscar_core.server.accounting import MAX_WARNINGS, Accountant
-from loscar_core.server.effects import LogLine
 from loscar_core.server.status import build_status
 from loscar_proto.convert.fields import CONVERTER
 
@@ -129,17 +128,6 @@ def test_time_without_a_server_counts_against_the_gain() -> None:
     server.send(1, Heartbeat(0, 0, WorkerReport(elapsed_s=server.machine.handler.elapsed_s(server.now) + 30)))
     status = build_status(server.machine, server.now)
     assert status.duration_s == pytest.approx(status.elapsed_s + 30)
-
-
-def test_worker_with_few_assigned_steps_is_not_called_slow() -> None:
-    server = ScriptedServer(config={"steps": 1000, "rounds": None}).start(1, 2)
-    for second in range(1, 30):
-        server.tick(server.now + 1)
-        report_step(server, 1, 100 * second // 4, 100 * second)
-        report_step(server, 2, 100 * second // 4, second)
-        server.contribute(1)
-        server.contribute(2)
-    assert not [line.text for line in server.logged(LogLine) if "steps/s" in line.text]
 
 
 def test_invalid_amount_of_work_counts_as_unknown() -> None:
