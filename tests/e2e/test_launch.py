@@ -173,7 +173,7 @@ def test_same_command_resumes_an_interrupted_run(how: str, desktop: Machine) -> 
     assert "Resuming run-1" in resumed.err
     assert " 0 never trained" in resumed.err
     assert join_line(launch) == join_line(resumed)
-    assert how == "sigkill" or not set(desktop.result()["computed"]) & set(range(1, 8))
+    assert how == "sigkill" or len(desktop.result()["computed"]) <= 2 * STEPS - 10
     assert_same_model(desktop.result())
 
 
