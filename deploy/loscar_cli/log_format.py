@@ -136,9 +136,10 @@ def stdout_goes_to_log_collector() -> bool:
 def announce(*lines: str) -> None:
     """Print lines for the user between the output of a training command, or log them if the format is JSON."""
     for line in lines:
+        level = logging.WARNING if line.startswith("warning: ") else logging.INFO
         if _json_formatter is not None:
-            log.info("%s", line)
-        elif log.isEnabledFor(logging.INFO):
+            log.log(level, "%s", line)
+        elif log.isEnabledFor(level):
             # The command's progress bar may occupy the terminal's line. It is drawn again at its next update.
             prefix = f"\r{' ' * (shutil.get_terminal_size().columns - 1)}\r" if sys.stderr.isatty() else ""
             print(f"{prefix}{_escape(line)}", file=sys.stderr, flush=True)

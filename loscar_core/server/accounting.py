@@ -1,6 +1,6 @@
 """Keeps the account that a run shows to its user: who did the work, what that gained, the losses and the warnings.
 
-Nothing here affects training. The workers' counters are cumulative, so a server that resumes from an older checkpoint
+The workers' counters are cumulative, so a server that resumes from an older checkpoint
 catches up with their next heartbeats.
 """
 
@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from loscar_core.protocol.checkpoint import RunAccount, WorkerAccount
 from loscar_core.protocol.messages import WorkerReport, WorkReport
+from loscar_core.protocol.worker_identity import worker_id_of
 
 MAX_ACCOUNTS = 1024
 MAX_WARNINGS = 16
@@ -77,6 +78,7 @@ class Accountant:
     Attributes:
         account: The account, without its `workers`.
         workers: The account of each worker that has trained, by name, including those that have left.
+        saved_names: The names of the workers in the checkpoint from which this server has started, by worker ID.
         progress_rate: The recent growth of the run's completed fraction.
         batch_rates: The recent batches per second of each worker in `workers`.
     """
@@ -84,6 +86,7 @@ class Accountant:
     def __init__(self, saved: RunAccount = RunAccount()) -> None:
         self.account = replace(saved, workers=())
         self.workers = {worker.name: worker for worker in saved.workers}
+        self.saved_names = {worker_id_of(worker.incarnation): worker.name for worker in saved.workers}
         self.progress_rate = RecentRate()
         self.batch_rates: dict[str, RecentRate] = {}
 

@@ -218,6 +218,7 @@ class LogWarning:
 
     text: str
     is_informational: bool = False
+    is_from_server: bool = False
 
 
 WorkerEffect = (

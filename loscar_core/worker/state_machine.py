@@ -323,7 +323,7 @@ class WorkerStateMachine:
                 self.run.stop_request = message
                 return [SendMessage(message)]
             case LogMessage():
-                return [LogWarning(message.text, message.is_informational)]
+                return [LogWarning(message.text, message.is_informational, is_from_server=True)]
             case Goodbye():
                 return [GoodbyeReceived(message)]
         return []

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(300)
 WAIT_S = 120
 STEPS = 300
 COMMAND = sys.executable, "train.py", str(STEPS)
-LOOPBACK = "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1"
+LOOPBACK = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
 
 
 class Machine:
@@ -182,7 +182,7 @@ def test_other_machine_continues_when_a_paused_run_is_resumed(desktop: Machine, 
     launch, join = start_pair(desktop, old_pc)
     os.killpg(launch.pid, signal.SIGINT)
     assert launch.wait(WAIT_S) == 130
-    resumed = desktop.launch()
+    resumed = desktop.launch("--recovery-timeout", "1h")  # The run must not wait for the interrupted process.
     desktop.wait_for_passes(resumed, 10)
     desktop.slow.unlink()
     old_pc.slow.unlink()
@@ -261,7 +261,8 @@ def test_machines_that_train_at_their_own_pace_are_not_seeded(desktop: Machine, 
     first, second = desktop.result(), old_pc.result()
     assert first["draws"] != second["draws"]
     assert len(first["computed"]) == len(second["computed"]) == 2 * STEPS
-    assert_same_model(first, second)
+    files = desktop.directory / ".loscar/run-1/model.safetensors", old_pc.directory / "loscar-model.safetensors"
+    torch.testing.assert_close(*map(load_file, files), rtol=0, atol=0)
 
 
 @pytest.mark.slow

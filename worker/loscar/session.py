@@ -973,7 +973,7 @@ class Session:
             return
         if reason is None:
             reason = LeaveReason.FINISHED if servers.finished else LeaveReason.LEFT
-            if servers.stats.started and not servers.finished:
+            if servers.stats.started and not (servers.finished or servers.stats.draining):
                 name = servers.primary.communicator.status.name
                 log.warning("%s has left before the run's end: it keeps its local model, not the global one", name)
         servers.disconnect(reason, detail)

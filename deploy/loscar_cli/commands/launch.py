@@ -23,7 +23,7 @@ from loscar_core.errors import ConfigError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_proto.rpc.address import LAUNCH_DIR, check_port_free, format_address, parse_address
+from loscar_proto.rpc.address import LAUNCH_DIR, check_port_free, format_address, is_loopback, parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system import event_loops
@@ -109,6 +109,7 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
     run_dir = args.output.absolute() / run_name
     return {
         "min_workers": 1,
+        **({"advertise": host} if is_loopback(host) else {}),  # Otherwise the server would issue no join URL.
         **given,
         "listen": format_address(host, history.port),
         "dashboard": format_address(dashboard_host, dashboard_port),
@@ -211,7 +212,7 @@ async def _serve_other_workers(monitor: RunMonitor, workers: ScriptWorkers, supe
     """After this machine's command has failed, wait until the others have finished or left, or a signal arrives."""
 
     def has_other_workers() -> bool:
-        return any(member.name not in workers.names for member in monitor.status.members)
+        return any(member.name not in monitor.own_names for member in monitor.status.members)
 
     if not has_other_workers():
         return

@@ -30,10 +30,12 @@ class RunMonitor:
 
     Attributes:
         status: The latest status of the run.
+        own_names: The workers of this machine, which announce their own arrival and departure.
     """
 
     def __init__(self, client: AdminClient, status: RunStatus) -> None:
         self.status = status
+        self.own_names: list[str] = []
         self._client = client
         self._log = ProgressLog()
 
@@ -50,7 +52,8 @@ class RunMonitor:
             return
         if status.run_id == self.status.run_id or not self.is_finished:  # The next run may have begun by now.
             self.status = status
-            announce(*self._log.update(status))
+            own_events = tuple(f"{name} {event}" for name in self.own_names for event in ("joined", "left"))
+            announce(*(line for line in self._log.update(status) if not line.startswith(own_events)))
 
     async def summarize(self) -> None:
         """Print the summary of the run if it has finished."""

@@ -91,7 +91,6 @@ class ScriptWorkers:
     """The workers that run a command on this machine.
 
     Attributes:
-        names: The workers' names, once `train` has started them.
         stop_signal: The first signal that asked the workers to stop, or None.
 
     Raises:
@@ -99,7 +98,6 @@ class ScriptWorkers:
     """
 
     def __init__(self, options: ScriptOptions) -> None:
-        self.names: list[str] = []
         self.stop_signal: signal.Signals | None = None
         self._options = options
         self._model_path = resolve_model_path(options.model_path)
@@ -118,10 +116,10 @@ class ScriptWorkers:
                 "several workers run this command in the same directory. The checkpoints of Transformers and "
                 "Lightning are kept apart; if the script saves other files, give each worker its own path for them"
             )
-        self.names = list(islice(self._iter_free_names(monitor.status), len(self._environments)))
+        monitor.own_names = list(islice(self._iter_free_names(monitor.status), len(self._environments)))
         with ExitStack() as stack:
             stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
-            for name, environment in zip(self.names, self._environments, strict=True):
+            for name, environment in zip(monitor.own_names, self._environments, strict=True):
                 self._workers.append(self._start(name, environment, monitor.status, stack))
             first = self._workers[0]
             lacks_hook = stack.enter_context(warn_about_missing_hook(first.process.pid, first.joined_marker.exists))

@@ -188,7 +188,8 @@ class Recovery(PhaseHandler):
         saved = self._checkpoint
         self._considered = frozenset((report.position, report.digest) for report in self._reports.values())
         choice = self._choice = choose_recovery_source(
-            deprioritize_discarded_runs(list(self._reports.values()), self._abandoned), timed_out=timed_out
+            deprioritize_discarded_runs(list(self._reports.values()), self._abandoned),
+            timed_out=timed_out or self._were_missing_workers_restarted(),
         )
         num_workers = len(self.members)
         min_workers = self.limits.min_workers
@@ -212,6 +213,13 @@ class Recovery(PhaseHandler):
         self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
         self._report_unused_initial_model()
         return self._run_from(saved)
+
+    def _were_missing_workers_restarted(self) -> bool:
+        """Return whether new processes have taken the names of all workers whose reports are missing."""
+        names = set(self.server.accountant.saved_names.values())
+        num_restarted = sum(m.name in names and m.peer not in self._reports for m in self.members.workers())
+        num_missing = max((report.members for report in self._holders()), default=0) - len(self._reports)
+        return 0 < num_missing <= num_restarted
 
     def _run_from(self, saved: SavedState) -> Training:
         return Training(

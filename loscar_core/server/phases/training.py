@@ -307,7 +307,7 @@ class Training(PhaseHandler):
         self.server.emit(fx.RunStarted(replica.position, len(workers), elapsed_s, has_residual, async_applied))
         # Restarted scripts train again whatever the checkpoint lacks, so their predecessors have nothing to add.
         if not self.server.config.split_work or any(member.hello.has_model_state for member in workers):
-            self.aggregator.wait_for_previous_members(elapsed_s, self.now)
+            self.aggregator.wait_for_previous_members(elapsed_s, self.server.accountant.saved_names, self.now)
         self._open(plan)
         self._announce()
         self._log_density_mismatch(replica.vector.size)

@@ -188,7 +188,7 @@ class SyncAggregator(Aggregator):
 
         return weigh
 
-    def wait_for_previous_members(self, elapsed_s: float, now: float) -> None:
+    def wait_for_previous_members(self, elapsed_s: float, names: Mapping[bytes, str], now: float) -> None:
         """Record the workers that the previous server probably had, so that the run's last round waits for them.
 
         These are the workers whose updates the recovered model included recently. It records rounds and no times, so
@@ -196,6 +196,7 @@ class SyncAggregator(Aggregator):
 
         Args:
             elapsed_s: Run time of the recovered state in seconds.
+            names: The known names, by worker ID. A worker is not awaited once a new process has taken its name.
         """
         last_round = self.replica.position.round
         if last_round == self.config.generation_round:
@@ -207,7 +208,7 @@ class SyncAggregator(Aggregator):
                 window_s = max(window_s, self.limits.slot_ttl_s)
             is_recent = last_round - entry.round <= max(NUM_RECENT_ROUNDS, window_s * rounds_per_s)
             if is_recent and entry.round > 0:
-                self.disconnected.add(worker, "", entry.round, now)
+                self.disconnected.add(worker, names.get(worker, ""), entry.round, now)
 
     def _track_suspended_participants(self, now: float) -> None:
         """Record the workers that fell out of the previous round as disconnected, before the next round opens.

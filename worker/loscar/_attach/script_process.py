@@ -47,6 +47,8 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
     logging.getLogger("loscar").addHandler(handler)
     logging.getLogger("loscar").propagate = False  # Otherwise a script that configures logging shows lines twice.
     logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
+    # The parent process prints the server's warnings, from the run's status.
+    log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
     joined_marker = Path(settings.pop("joined"))
     on_join = partial(_on_join, joined_marker.parent, settings.pop("final_model"))
     settings["options"]["network"] = NetworkOptions(**settings.pop("network"))

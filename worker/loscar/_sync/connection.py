@@ -501,8 +501,9 @@ class Connection:
                         self.send_heartbeat()
                 case AggregateUpdate(plan=plan) if self._outbox is not None:
                     self._outbox.discard_through_round(plan.round)
-                case LogWarning(text, is_informational):
-                    log.log(logging.INFO if is_informational else logging.WARNING, "%s", text)
+                case LogWarning(text, is_informational, is_from_server):
+                    logger = log.getChild("server") if is_from_server else log
+                    logger.log(logging.INFO if is_informational else logging.WARNING, "%s", text)
                 case RunEnded():
                     self._run_ended = True
         self._deliver(effects)
