@@ -21,6 +21,9 @@ LOSS_WINDOW_BATCHES = 16
 RECENT_WORK_S = 10.0
 """A worker whose last batch is this much older than another worker's is no longer considered to be training."""
 
+MAX_SPLIT_OUTAGE_S = 30.0
+"""Workers that split work train for at most this long without a server. The rest of a pause is no training time."""
+
 MIN_RATE_WINDOW_S = 6.0
 """Shortest time over which a rate is measured, because progress arrives only with heartbeats."""
 
@@ -83,7 +86,8 @@ class Accountant:
         batch_rates: The recent batches per second of each worker in `workers`.
     """
 
-    def __init__(self, saved: RunAccount = RunAccount()) -> None:
+    def __init__(self, saved: RunAccount = RunAccount(), *, splits_work: bool = False) -> None:
+        self._max_outage_s = saved.outage_s + MAX_SPLIT_OUTAGE_S if splits_work else math.inf
         self.account = replace(saved, workers=())
         self.workers = {worker.name: worker for worker in saved.workers}
         self.saved_names = {worker_id_of(worker.incarnation): worker.name for worker in saved.workers}
@@ -111,7 +115,7 @@ class Accountant:
             script=account.script or work.script,
             total_steps=work.total_steps or account.total_steps,
             # The run's clock stops without a server, but a worker's clock does not.
-            outage_s=max(account.outage_s, report.elapsed_s - elapsed_s),
+            outage_s=max(account.outage_s, min(report.elapsed_s - elapsed_s, self._max_outage_s)),
         )
         if work.batches and (name in self.workers or len(self.workers) < MAX_ACCOUNTS):
             self._record_work(name, incarnation, work, report.loss, elapsed_s)

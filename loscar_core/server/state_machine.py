@@ -87,7 +87,7 @@ class ServerStateMachine(ServerState):
         self.terms = TermTracker(self.limits, saved.term)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
         self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches)
-        self.accountant = Accountant(saved.account)
+        self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
         self.config = replace(self.config, generation=saved.config.generation)

@@ -137,7 +137,7 @@ def test_printed_line_adds_a_machine_and_both_save_the_same_model(desktop: Machi
 def test_second_launch_starts_a_new_run_with_the_same_join_url(desktop: Machine) -> None:
     first = desktop.launch()
     expect_success(first)
-    second = desktop.launch()
+    second = desktop.launch(LOSCAR_TOKEN="of another run")
     expect_success(second)
     assert join_line(first) == join_line(second)
     assert "Starting run-2" in second.err

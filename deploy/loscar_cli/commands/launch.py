@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import signal
 import socket
@@ -19,7 +20,7 @@ from loscar_cli.launch.local_server import LocalServer
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import ConfigError, PortInUseError
+from loscar_core.errors import ConfigError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
@@ -79,17 +80,25 @@ def run(args: Namespace) -> int:
         raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
     require_torch()
     silence_grpc_log()
+    os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.
     history = RunHistory(args.output)
     run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
     invocation = Invocation.describe(args.command, run_options)
     selected = history.select(invocation, args.run_name)
     settings = _make_server_settings(args, selected.name, history)
     history.record(selected.name, invocation)
+    run_dir = args.output / selected.name
+    may_discard = selected.is_new
     try:
         return event_loops.run(_launch(args, selected, settings))
+    except LoscarError as error:
+        may_discard &= isinstance(error, ConfigError)  # After other errors, the user needs the server's log.
+        raise
     finally:
-        run_dir = args.output / selected.name
-        if selected.is_new and not (_has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir)):
+        has_results = (
+            _has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir) or any(run_dir.glob("logs/worker-*"))
+        )
+        if may_discard and not has_results:
             history.discard(selected.name)
 
 
@@ -174,7 +183,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
             model_path=run_dir / "model.safetensors",
             log_dir=run_dir / "logs",
             log_level=args.log_level,
-            environment={"LOSCAR_JOIN": local_url, "LOSCAR_TOKEN": ""},
+            environment={"LOSCAR_JOIN": local_url},
         )
         workers = ScriptWorkers(script)
         supervision.add_done_callback(lambda _: workers.stop(signal.SIGTERM))

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
+
+log = logging.getLogger("loscar")
 
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 QUERY_TIMEOUT_S = 30.0
@@ -43,6 +46,8 @@ def plan_worker_environments(command: Sequence[str], num_workers: int | None) ->
     if count == 1:
         return [{}]
     threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(max(1, (os.cpu_count() or 1) // count))}
+    if len(gpus) < count:
+        log.warning("these workers share a processor, so the run gains less than its comparison with one worker shows")
     if not gpus:
         return [threads] * count
     if len(gpus) % count and count % len(gpus):

@@ -54,7 +54,7 @@ class LocalServer:
         return addresses
 
     async def supervise(self) -> None:
-        """Return when the server has exited at the request of `stop`.
+        """Return when the server has exited in an orderly way.
 
         Raises:
             LoscarError: If the server has failed, or could not be restarted.
@@ -66,9 +66,9 @@ class LocalServer:
             status = self._child.process.returncode
             if status is None:
                 self._children.rotate_logs()
-            elif self._is_stopping and status in (0, PAUSED_EXIT_STATUS):
+            elif status in (0, PAUSED_EXIT_STATUS):
                 return
-            elif self._is_stopping or 0 <= status != PAUSED_EXIT_STATUS or num_restarts == MAX_RESTARTS:
+            elif status > 0 or self._is_stopping or num_restarts == MAX_RESTARTS:
                 raise self._child.to_error("the server failed")
             else:
                 log.warning("the server was killed; starting it again from its checkpoint")
@@ -79,7 +79,9 @@ class LocalServer:
                     self._child.process.terminate()
 
     def stop(self) -> None:
-        """Ask the server to save the run and exit. A second call makes it exit without waiting for anything."""
+        """Ask the server to save the run and exit. Further calls make it exit without waiting."""
+        # A service manager may have sent SIGTERM to the server too, and a second SIGTERM would abort its checkpoint.
+        number = signal.SIGTERM if self._is_stopping else signal.Signals["SIGUSR1"]
         self._is_stopping = True
         with suppress(ProcessLookupError):
-            self._child.process.terminate()
+            self._child.process.send_signal(number)

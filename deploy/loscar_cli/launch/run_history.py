@@ -14,7 +14,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from itertools import count
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -46,8 +46,10 @@ class Invocation:
     @classmethod
     def describe(cls, command: Sequence[str], options: Mapping[str, Any]) -> Invocation:
         checksums = {}
-        for word in command:
-            path = Path(word.rpartition("=")[2])
+        paths = [Path(word.rpartition("=")[2]) for word in command]
+        for module in (word.replace(".", "/") for option, word in pairwise(command) if option == "-m"):
+            paths += [Path(f"{module}.py"), Path(module, "__main__.py")]
+        for path in paths:
             if path.suffix in SOURCE_SUFFIXES:
                 with suppress(OSError):
                     checksums[str(path)] = hashlib.sha256(path.read_bytes()).hexdigest()

@@ -15,6 +15,7 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.join_url import JoinUrl
 
 POLL_INTERVAL_S = 1.0
 
@@ -29,11 +30,13 @@ class RunMonitor:
     """Polls the status of one run. Create it with `monitor_run`.
 
     Attributes:
+        key: A string that tells the run from others with the same name.
         status: The latest status of the run.
         own_names: The workers of this machine, which announce their own arrival and departure.
     """
 
-    def __init__(self, client: AdminClient, status: RunStatus) -> None:
+    def __init__(self, client: AdminClient, server: str, status: RunStatus) -> None:
+        self.key = (server.fingerprint if isinstance(server, JoinUrl) else server) + status.run_id
         self.status = status
         self.own_names: list[str] = []
         self._client = client
@@ -80,7 +83,7 @@ async def monitor_run(server: str, security: ClientSecurity, connect_timeout_s: 
     async with AdminClient(server, security) as client:
         while True:
             try:
-                monitor = RunMonitor(client, await client.status())
+                monitor = RunMonitor(client, server, await client.status())
                 break
             except LoscarError as error:
                 if not error.retriable:

@@ -116,7 +116,7 @@ class ScriptWorkers:
                 "several workers run this command in the same directory. The checkpoints of Transformers and "
                 "Lightning are kept apart; if the script saves other files, give each worker its own path for them"
             )
-        monitor.own_names = list(islice(self._iter_free_names(monitor.status), len(self._environments)))
+        monitor.own_names = list(islice(self._iter_free_names(monitor), len(self._environments)))
         with ExitStack() as stack:
             stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
             for name, environment in zip(monitor.own_names, self._environments, strict=True):
@@ -133,15 +133,13 @@ class ScriptWorkers:
         log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
         return status
 
-    def _iter_free_names(self, status: RunStatus) -> Iterator[str]:
+    def _iter_free_names(self, monitor: RunMonitor) -> Iterator[str]:
         base = self._options.name or socket.gethostname().partition(".")[0]
-        taken = {member.name for member in status.members}
+        taken = {member.name for member in monitor.status.members}
         for number in count(1):
             name = base if number == 1 else f"{base}-{number}"
             # The status does not list the workers that another command on this machine is still starting.
-            if self._options.name or (
-                name not in taken and try_claim(Path(tempfile.gettempdir()), status.run_id + name)
-            ):
+            if self._options.name or (name not in taken and try_claim(Path(tempfile.gettempdir()), monitor.key + name)):
                 yield name
 
     def _start(self, name: str, variables: Mapping[str, str], status: RunStatus, stack: ExitStack) -> _Worker:

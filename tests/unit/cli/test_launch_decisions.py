@@ -93,3 +93,10 @@ def test_unequal_division_of_gpus_is_refused(monkeypatch: pytest.MonkeyPatch) ->
 def test_process_that_starts_the_command_does_not_import_pytorch() -> None:
     code = "import sys, loscar_cli.commands.launch, loscar_cli.launch.script; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_edited_module_starts_a_new_run(history: RunHistory) -> None:
+    command = ["python", "-m", "train"]
+    history.record("run-1", Invocation.describe(command, {}))
+    Path("train.py").write_text("second")
+    assert history.select(Invocation.describe(command, {}), None).is_new

@@ -19,8 +19,11 @@ from loscar_core.data.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
 
 MAX_VALUE_LENGTH = 100
 
-SECRET_NAME = re.compile(r"token(?!s|iz)|key|secret|password|credential|auth", re.IGNORECASE)
+SECRET_NAME = re.compile(r"token(?!s|iz)|key|secret|passw|pwd|credential|auth", re.IGNORECASE)
 """Matches the names of arguments whose values must not leave the machine."""
+
+URL_SECRETS = re.compile(r"://(?:[^/@\s]+@)?([^?\s]*)\S*")
+"""Matches the rest of a URL. Its group omits the user information and the query, which may hold a password."""
 
 IMPLEMENTATION_OPTIONS = frozenset({"capturable", "differentiable", "foreach", "fused"})
 """Options of PyTorch's optimizers that depend on the device, and do not change the update."""
@@ -63,7 +66,7 @@ def _iter_arguments(arguments: Iterable[str]) -> Iterator[tuple[str, object]]:
     option = None
     for number, argument in enumerate(arguments, 1):
         name, equals, value = argument.partition("=")
-        if equals:
+        if equals and re.fullmatch(r"[\w.+~-]+", name):
             values.setdefault(name, []).append(value)
             option = None
         elif re.match("--?[a-zA-Z]", argument):
@@ -72,7 +75,7 @@ def _iter_arguments(arguments: Iterable[str]) -> Iterator[tuple[str, object]]:
         else:
             values.setdefault(option or str(number), []).append(argument)
     for name, words in values.items():
-        text = re.sub(r"://[^/@\s]+@", "://", " ".join(words))  # A URL may contain a password.
+        text = URL_SECRETS.sub(r"://\1", " ".join(words))
         yield f"argument {name}", "given" if SECRET_NAME.search(name) or not words else text
 
 

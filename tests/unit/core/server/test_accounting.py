@@ -134,3 +134,11 @@ def test_invalid_amount_of_work_counts_as_unknown() -> None:
     for amount in (math.nan, math.inf, -1.0, 1e-300):
         message = CONVERTER.to_pb(replace(WorkReport(), amount=amount))
         assert CONVERTER.from_pb(WorkReport, message).amount == 0
+
+
+def test_pause_of_a_split_run_counts_only_as_long_as_workers_can_train() -> None:
+    report = WorkerReport(elapsed_s=600.0, work=WorkReport(batches=1))
+    for splits_work, outage_s in ((True, 30.0), (False, 500.0)):
+        accountant = Accountant(splits_work=splits_work)
+        accountant.record("w", b"", report, 100.0)
+        assert accountant.account.outage_s == outage_s

@@ -1,0 +1,26 @@
+"""Tests of the description of a script that a worker sends to the server."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+import torch
+
+from loscar._attach.script_settings import describe_script
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--db", "postgres://anna:hidden@example.org/runs?ssl=1"],
+        ["--data=https://example.org/runs?signature=hidden"],
+        ["--runs-passwd", "hidden"],
+    ],
+)
+def test_passwords_in_arguments_do_not_leave_the_machine(arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+    description = repr(describe_script(optimizer, [], {}, has_begun=False))
+    assert "runs" in description
+    assert "hidden" not in description
