@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+import signal
 from argparse import ArgumentParser, Namespace
 
-from loscar_cli import options
+from loscar_cli import log_format, options
+from loscar_core.errors import ConfigError
+
+log = logging.getLogger("loscar")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -16,6 +21,37 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from loscar_lab.link_emulator_process import main
+    """Forward connections until SIGINT or SIGTERM, and then print how many bytes have passed."""
+    import asyncio
 
-    return main(args.listen, args.to, args.spec, options.parse_int("--seed", args.seed))
+    from loscar_netem.link_spec import LinkSpec
+    from loscar_netem.proxy import LinkProxy
+    from loscar_proto.rpc.address import format_address, parse_address
+    from loscar_proto.system import event_loops
+
+    log_format.set_context(role="link")
+    listen = parse_address(args.listen, "--listen")
+    host, port = parse_address(args.to, "--to")
+    if port == 0:
+        raise ConfigError(f"--to {args.to}: port 0 cannot be connected to")
+    proxy = LinkProxy(host, port, LinkSpec.parse(args.spec), seed=options.parse_int("--seed", args.seed))
+
+    async def forward() -> None:
+        stop = asyncio.Event()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        await proxy.start(*listen)
+        _print_line(f"link listening on {format_address(*proxy.address)}, to {args.to}: {proxy.spec}")
+        await stop.wait()
+        await proxy.close()
+
+    event_loops.run(forward())
+    totals = f"{proxy.up.forwarded_bytes} bytes up, {proxy.down.forwarded_bytes} bytes down"
+    _print_line(f"link closed: {totals}, {proxy.connections_total} connections")
+    return 0
+
+
+def _print_line(line: str) -> None:
+    print(line, flush=True)
+    if log_format.stdout_goes_to_log_collector():
+        log.info(line)

@@ -28,7 +28,6 @@ from hypothesis import strategies as st
 from processes import free_port
 
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_lab.link_emulator_process import run_link
 from loscar_netem.link_model import OneWayLinkModel
 from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_netem.proxy import LinkProxy, LinkProxyGroup
@@ -642,38 +641,22 @@ def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
     run(main(), loop)
 
 
-def test_run_link_prints_address_and_traffic() -> None:
-    async def main() -> None:
-        lines: list[str] = []
-        stop = asyncio.Event()
-        async with serving(echo) as port:
-            task = asyncio.create_task(
-                run_link("127.0.0.1:0", f"127.0.0.1:{port}", "rtt=2ms", stop=stop, print_line=lines.append)
-            )
-            await until(lambda: lines)
-            address = lines[0].split()[3].rstrip(",")
-            reader, writer = await connect(int(address.rpartition(":")[2]))
-            writer.write(b"abc")
-            assert await reader.readexactly(3) == b"abc"
-            stop.set()
-            await task
-            await close_writer(writer)
-        assert "rtt=2ms" in lines[0]
-        assert lines[1] == "link closed: 3 bytes up, 3 bytes down, 1 connections"
-
-    run(main())
-
-
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_link_command_exits_on_signal(number: signal.Signals) -> None:
-    code = "from loscar_lab.link_emulator_process import main\n"
-    code += "raise SystemExit(main('127.0.0.1:0', '127.0.0.1:9', 'lan', 0))"
-    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        try:
-            assert process.stdout.readline().startswith("link listening on 127.0.0.1:")
-            process.send_signal(number)
-            assert process.stdout.readline().startswith("link closed: 0 bytes up")
-            assert process.wait(10) == 0
-        finally:
-            process.kill()
+    with socket.create_server(("127.0.0.1", 0)) as target:
+        to = f"127.0.0.1:{target.getsockname()[1]}"
+        command = [sys.executable, "-m", "loscar_cli", "link", "rtt=2ms", "--to", to]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None
+            try:
+                line = process.stdout.readline()
+                assert line.endswith(f", to {to}: rtt=2ms\n")
+                port = int(line.removeprefix("link listening on 127.0.0.1:").partition(",")[0])
+                with socket.create_connection(("127.0.0.1", port)) as client, target.accept()[0] as server:
+                    client.sendall(b"abc")
+                    assert server.recv(3, socket.MSG_WAITALL) == b"abc"
+                    process.send_signal(number)
+                    assert process.stdout.readline() == "link closed: 3 bytes up, 0 bytes down, 1 connections\n"
+                assert process.wait(10) == 0
+            finally:
+                process.kill()
