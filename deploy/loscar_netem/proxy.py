@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import math
 import random
 import socket
@@ -26,15 +25,11 @@ import time
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
-from types import TracebackType
-from typing import NamedTuple
 
-from typing_extensions import Self
-
-from loscar_core.errors import ConfigError, PortInUseError
+from loscar_core.errors import ConfigError
 from loscar_netem.link_model import OneWayLinkModel
 from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
-from loscar_proto.rpc.address import format_address
+from loscar_proto.rpc.address import format_address, make_listen_error
 
 _PACKET_BYTES = 1448
 _MAX_CHUNK_BYTES = 16 << 10
@@ -43,15 +38,6 @@ _TIMER_RESOLUTION_S = 0.001
 
 _LINGER_RESET = struct.pack("ii", 1, 0)
 """SO_LINGER value that makes `close()` reset the connection."""
-
-
-class _ManualOutage(NamedTuple):
-    """An outage from `LinkProxy.start_outage`, with the directions that it affects."""
-
-    start_s: float
-    end_s: float
-    up: bool
-    down: bool
 
 
 async def _sleep_until(at_s: float) -> None:
@@ -142,8 +128,8 @@ class _Stream:
 class LinkProxy:
     """Emulates one link in front of `target_host:target_port`.
 
-    The proxy runs in the event loop that calls `start()`. As an async context manager, it listens on a free port of
-    127.0.0.1 unless it has already been started. `seed` seeds the jitter of both directions.
+    The proxy runs in the event loop that calls `start()`, and the spec's outages and resets count from that call.
+    `seed` seeds the jitter of both directions.
     """
 
     def __init__(self, target_host: str, target_port: int, spec: LinkSpec, *, seed: int = 0) -> None:
@@ -157,8 +143,6 @@ class LinkProxy:
         self._accept_task: asyncio.Task[None] | None = None
         self._connection_tasks: set[asyncio.Task[None]] = set()
         self._resets: list[asyncio.TimerHandle] = []
-        self._clock_start_s = 0.0
-        self._manual_outages: list[_ManualOutage] = []
 
     @property
     def address(self) -> tuple[str, int]:
@@ -168,17 +152,11 @@ class LinkProxy:
         host, port = self._listener.getsockname()[:2]
         return host, port
 
-    @property
-    def connections(self) -> int:
-        """Number of open connections."""
-        return len(self._connection_tasks)
-
     async def start(self, listen_host: str = "127.0.0.1", port: int = 0) -> int:
         """Start listening and return the port. Port 0 selects a free port.
 
         Raises:
-            PortInUseError: If the address is in use.
-            ConfigError: If listening fails for another reason.
+            PortInUseError: If the address cannot be bound.
         """
         if self._listener is not None:
             raise RuntimeError("a link can be started only once")
@@ -186,45 +164,19 @@ class LinkProxy:
             family = socket.getaddrinfo(listen_host, port, type=socket.SOCK_STREAM)[0][0]
             self._listener = socket.create_server((listen_host, port), family=family)
         except OSError as error:
-            address_text = format_address(listen_host, port)
-            if error.errno == errno.EADDRINUSE:
-                raise PortInUseError(f"link: {address_text} is already in use") from None
-            raise ConfigError(f"link: cannot listen on {address_text}: {error.strerror or error}") from None
+            raise make_listen_error("link", listen_host, port, error) from None
         self._listener.setblocking(False)
         self._accept_task = asyncio.create_task(self._accept(self._listener))
-        self.restart_clock()
+        self._schedule_faults()
         return self.address[1]
 
-    def restart_clock(self, start_s: float | None = None) -> None:
-        """Schedule the spec's outages and resets relative to `start_s`, a `time.monotonic()` value (default: now).
-
-        Use this when a run starts later than its links. Resets that are already in the past are skipped.
-        """
+    def _schedule_faults(self) -> None:
         now_s = time.monotonic()
-        self._clock_start_s = now_s if start_s is None else start_s
-        self._set_outages()
-        for timer in self._resets:
-            timer.cancel()
-        waits = [self._clock_start_s + at_s - now_s for at_s in self.spec.resets]
+        windows = [(now_s + begin_s, now_s + begin_s + length_s) for begin_s, length_s in self.spec.outages]
+        self.up.model.set_outages(windows)
+        self.down.model.set_outages(windows)
         loop = asyncio.get_running_loop()
-        self._resets = [loop.call_later(wait_s, self.reset_connections) for wait_s in waits if wait_s >= 0]
-
-    def start_outage(self, duration_s: float, *, up: bool = True, down: bool = True) -> None:
-        """Start an outage now, in addition to the scheduled ones. Bytes that are already in flight still arrive."""
-        now_s = time.monotonic()
-        self._manual_outages = [outage for outage in self._manual_outages if outage.end_s > now_s]
-        self._manual_outages.append(_ManualOutage(now_s, now_s + duration_s, up, down))
-        self._set_outages()
-
-    def set_conditions(self, spec: LinkSpec) -> None:
-        """Switch to the delay, jitter and rate of `spec`. The scheduled outages and resets are unchanged."""
-        self.up.model.spec, self.down.model.spec = spec.up, spec.down
-
-    def _set_outages(self) -> None:
-        start_s = self._clock_start_s
-        windows = [(start_s + begin_s, start_s + begin_s + length_s) for begin_s, length_s in self.spec.outages]
-        self.up.model.set_outages(windows + [(o.start_s, o.end_s) for o in self._manual_outages if o.up])
-        self.down.model.set_outages(windows + [(o.start_s, o.end_s) for o in self._manual_outages if o.down])
+        self._resets = [loop.call_later(at_s, self.reset_connections) for at_s in self.spec.resets]
 
     def reset_connections(self) -> None:
         """Reset all open connections, at both ends. New connections are accepted."""
@@ -241,16 +193,6 @@ class LinkProxy:
         self.reset_connections()
         await asyncio.gather(self._accept_task, *self._connection_tasks, return_exceptions=True)
         self._listener.close()
-
-    async def __aenter__(self) -> Self:
-        if self._listener is None:
-            await self.start()
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.close()
 
     # --- connections ----------------------------------------------------------------------------------------
 
@@ -353,22 +295,9 @@ class LinkProxyGroup:
         return [link.down.forwarded_bytes for link in self.links]
 
     async def start(self) -> list[int]:
-        """Start all links on free ports of 127.0.0.1 with a common outage clock, and return the ports in order."""
-        ports = [await link.start() for link in self.links]
-        start_s = time.monotonic()
-        for link in self.links:
-            link.restart_clock(start_s)
-        return ports
+        """Start all links on free ports of 127.0.0.1, and return the ports in order."""
+        return [await link.start() for link in self.links]
 
     async def close(self) -> None:
         """Close all links. Idempotent."""
         await asyncio.gather(*(link.close() for link in self.links))
-
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.close()

@@ -376,7 +376,9 @@ def test_port_in_use_is_reported(run_failing: RunFailing) -> None:
         assert run_failing(10, "server", "--json", "--listen", address) == (
             f"cannot listen on {address}: Address already in use"
         )
-        assert f"{address} is already in use" in run_failing(10, "link", "--to", UNUSED_ADDRESS, "--listen", address)
+        assert f"{address}: Address already in use" in run_failing(
+            10, "link", "--to", UNUSED_ADDRESS, "--listen", address
+        )
     assert "Cannot assign requested address" in run_failing(10, "server", "--insecure", "--listen", "192.0.2.1:5000")
 
 

@@ -13,9 +13,9 @@ from loscar_proto.system import event_loops
 
 async def _serve(host: str, port: int, link: str, workers: int) -> None:
     """Print the ports of the links as JSON, and forward traffic until the process is terminated."""
-    async with LinkProxyGroup(host, port, [LinkSpec.parse(link)] * workers) as group:
-        print(json.dumps([proxy.address[1] for proxy in group.links]), flush=True)
-        await asyncio.Event().wait()
+    group = LinkProxyGroup(host, port, [LinkSpec.parse(link)] * workers)
+    print(json.dumps(await group.start()), flush=True)
+    await asyncio.Event().wait()
 
 
 if __name__ == "__main__":

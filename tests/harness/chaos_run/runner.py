@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from controlled_link import ControlledLink
 
 from chaos_run.faults import LEASE_S, Fault, killable_workers
 from chaos_run.options import ChaosOptions
@@ -24,7 +25,6 @@ from loscar_cli.options import to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
@@ -121,7 +121,7 @@ class ChaosRun:
         self._children = ChildProcesses()
         self._port = free_port()
         specs = [LinkSpec.parse(LINKS[-1 - i % len(LINKS)]) for i in range(options.workers)]
-        self._links = [LinkProxy("127.0.0.1", self._port, spec, seed=i) for i, spec in enumerate(specs)]
+        self._links = [ControlledLink("127.0.0.1", self._port, spec, seed=i) for i, spec in enumerate(specs)]
         self._ending = False
         self._killing = asyncio.Lock()
         self._client = AdminClient(f"127.0.0.1:{self._port}", ClientSecurity())

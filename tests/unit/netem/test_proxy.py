@@ -23,14 +23,15 @@ from typing import Any, TypeVar
 
 import pytest
 import uvloop
+from controlled_link import ControlledLink
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from processes import free_port
 
-from loscar_core.errors import ConfigError, PortInUseError
+from loscar_core.errors import PortInUseError
 from loscar_netem.link_model import OneWayLinkModel
 from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
-from loscar_netem.proxy import LinkProxy, LinkProxyGroup
+from loscar_netem.proxy import LinkProxyGroup
 
 T = TypeVar("T")
 Loop = Callable[[], asyncio.AbstractEventLoop]
@@ -102,9 +103,9 @@ async def discard(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 
 
 @asynccontextmanager
-async def link_to(handler: Handler, spec: str, seed: int = 0) -> AsyncIterator[LinkProxy]:
+async def link_to(handler: Handler, spec: str, seed: int = 0) -> AsyncIterator[ControlledLink]:
     """Run a server, and yield a proxy that emulates the link `spec` in front of it."""
-    async with serving(handler) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse(spec), seed=seed) as proxy:
+    async with serving(handler) as port, ControlledLink("127.0.0.1", port, LinkSpec.parse(spec), seed=seed) as proxy:
         yield proxy
 
 
@@ -198,7 +199,7 @@ def test_measured_delays_match_spec(text: str, loop: Loop) -> None:
     spec = LinkSpec.parse(text)
 
     async def main() -> None:
-        async with serving(reply_with_time) as port, LinkProxy("127.0.0.1", port, spec) as proxy:
+        async with serving(reply_with_time) as port, ControlledLink("127.0.0.1", port, spec) as proxy:
             bare = await delays_s(port, 15)
             emulated = await delays_s(proxy.address[1], 15)
         expected = (spec.up.delay_s, spec.down.delay_s, spec.rtt_s)
@@ -243,7 +244,7 @@ def test_rates_are_limited_in_both_directions_at_once(text: str, loop: Loop) -> 
             _, rate = await asyncio.gather(send_zeros(writer, int(down_rate)), measure_rate(reader))
             measured.set_result(rate)
 
-        async with serving(both) as port, LinkProxy("127.0.0.1", port, spec) as proxy:
+        async with serving(both) as port, ControlledLink("127.0.0.1", port, spec) as proxy:
             reader, writer = await connect(proxy.address[1])
             _, rate = await asyncio.gather(send_zeros(writer, int(up_rate)), measure_rate(reader))
             assert rate == pytest.approx(down_rate, rel=0.05)
@@ -365,7 +366,7 @@ def test_outage_holds_data_until_it_ends(loop: Loop) -> None:
             writer.write(bytes(8))
             await reader.readexactly(8)
             start_s = time.monotonic()
-            proxy.restart_clock(start_s)
+            proxy.restart_clock()
             await asyncio.sleep(0.12)
             forwarded = proxy.up.forwarded_bytes
             writer.write(bytes(8))
@@ -495,7 +496,7 @@ def test_peer_reset_reaches_other_end_after_delay(by_client: bool, loop: Loop) -
 
 def test_refused_connection_reaches_client_after_round_trip(loop: Loop) -> None:
     async def main() -> None:
-        async with LinkProxy("127.0.0.1", free_port(), LinkSpec.parse("rtt=40ms")) as proxy:
+        async with ControlledLink("127.0.0.1", free_port(), LinkSpec.parse("rtt=40ms")) as proxy:
             started_s = time.monotonic()
             reader, writer = await connect(proxy.address[1])
             with pytest.raises(ConnectionResetError):
@@ -589,7 +590,7 @@ def test_close_leaves_no_tasks_and_no_sockets(after_s: float, loop: Loop) -> Non
         clients: list[socket.socket] = []
         # The server never accepts, replies or closes, so no connection ends by itself.
         with socket.create_server(("127.0.0.1", 0), backlog=64) as listener:
-            proxy = LinkProxy(
+            proxy = ControlledLink(
                 "127.0.0.1", listener.getsockname()[1], LinkSpec.parse("rtt=20ms,reset@60s,outage=1s@50s")
             )
             port = await proxy.start()
@@ -615,13 +616,13 @@ def test_close_leaves_no_tasks_and_no_sockets(after_s: float, loop: Loop) -> Non
 
 def test_port_in_use_raises_specific_error() -> None:
     async def main() -> None:
-        async with LinkProxy("127.0.0.1", 1, LinkSpec()) as first:
-            second = LinkProxy("127.0.0.1", 1, LinkSpec())
+        async with ControlledLink("127.0.0.1", 1, LinkSpec()) as first:
+            second = ControlledLink("127.0.0.1", 1, LinkSpec())
             with pytest.raises(PortInUseError, match="already in use"):
                 await second.start(port=first.address[1])
             await second.close()
-        with pytest.raises(ConfigError, match="cannot listen"):
-            await LinkProxy("127.0.0.1", 1, LinkSpec()).start("192.0.2.1")
+        with pytest.raises(PortInUseError, match="cannot listen"):
+            await ControlledLink("127.0.0.1", 1, LinkSpec()).start("192.0.2.1")
 
     run(main())
 
@@ -630,7 +631,10 @@ def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
     specs = [LinkSpec.parse(f"rtt={ms}ms") for ms in (10, 40, 80)]
 
     async def main() -> None:
-        async with serving(reply_with_time) as port, LinkProxyGroup("127.0.0.1", port, specs) as farm:
+        async with serving(reply_with_time) as port, contextlib.AsyncExitStack() as stack:
+            farm = LinkProxyGroup("127.0.0.1", port, specs)
+            stack.push_async_callback(farm.close)
+            await farm.start()
             trips = await asyncio.gather(*(delays_s(link.address[1], 12) for link in farm.links))
             for trip, spec in zip(trips, specs, strict=True):
                 assert trip[2] == pytest.approx(spec.rtt_s, abs=0.006)
