@@ -25,22 +25,17 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.inclusion_table import decode_bitmap
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server import effects as fx
-from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_proto.system.atomic_files import BestEffortWrites, append_lines, open_to_append
-from loscar_proto.system.log_rotation import rotate_if_large, rotated_log_path
+from loscar_proto.system.log_rotation import rotate_if_large
 
 MAX_EVENT_LOG_BYTES = 64 << 20
 
@@ -158,27 +153,3 @@ def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
         "count": plan.count,
         "wire_dtype": plan.wire_dtype.value,
     }
-
-
-def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
-    """Return the plan from a `round` or `async-update` line of the event log."""
-    kind = RoundKind[line["kind"].upper()]
-    selection = SelectionKind(line["selection"])
-    return RoundPlan(line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]))
-
-
-def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
-    """Return the workers' weights for each bucket in a `round` or `async-update` log line."""
-    return msgspec.convert(line["weights"], tuple[BucketWeights, ...])
-
-
-def read_events(path: Path) -> list[dict[str, Any]]:
-    """Return the events of a log and its rotated file, oldest first. Incomplete lines are skipped."""
-    events = []
-    older = rotated_log_path(path).read_bytes() if rotated_log_path(path).exists() else b""
-    for line in (older + path.read_bytes()).decode(errors="replace").splitlines():
-        try:
-            events.append(json.loads(line))
-        except ValueError:
-            continue
-    return events

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from event_log_reader import read_events
 from paths import HARNESS
 from PIL import Image
 from processes import Processes
@@ -30,7 +31,7 @@ from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system.atomic_files import write_json
 from loscar_proto.system.files import reserve_space
 from loscar_server.config import ServerOptions
-from loscar_server.event_log import EventLog, read_events
+from loscar_server.event_log import EventLog
 from loscar_server.process import ServerProcess
 
 

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from chaos_run.audit import AuditResult, RunRecords, audit
 from chaos_run.audit_log import AuditLog
+from event_log_reader import read_events
 from processes import Server, free_address, status_of, wait_until
 from session_engine import engine_of
 
@@ -24,7 +25,6 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.address import parse_address
-from loscar_server.event_log import read_events
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)
 """Run configuration that `AuditedWorkers.server_flags` passes to the server."""

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from event_log_reader import plan_from_fields, read_events, weights_from_fields
 
 from chaos_run.accounting import (
     Accountant,
@@ -38,7 +39,6 @@ from chaos_run.audit_log import read_sent
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_server.event_log import plan_from_fields, read_events, weights_from_fields
 
 Event = dict[str, Any]
 

@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from event_log_reader import plan_from_fields
 from numpy.typing import NDArray
 from session_engine import engine_of
 from torch import nn
@@ -33,7 +34,7 @@ from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.system.atomic_files import write_json
-from loscar_server.event_log import plan_from_fields, plan_to_fields
+from loscar_server.event_log import plan_to_fields
 
 RecordRanges = list[tuple[str, int, int]]
 """For each process of a worker, its contribution file and the half-open range of records that count."""

@@ -6,11 +6,13 @@ import json
 from itertools import pairwise
 from pathlib import Path
 
+from event_log_reader import read_events
+
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large, rotated_log_path
-from loscar_server.event_log import EventLog, read_events
+from loscar_server.event_log import EventLog
 
 LIMIT = 8000
 
