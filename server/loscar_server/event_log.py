@@ -34,7 +34,12 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server import effects as fx
-from loscar_proto.system.atomic_files import BestEffortWrites, append_lines, open_to_append
+from loscar_proto.system.atomic_files import (
+    BestEffortWrites,
+    append_lines,
+    explain_write_error,
+    open_to_append,
+)
 from loscar_proto.system.log_rotation import rotate_if_large
 
 MAX_EVENT_LOG_BYTES = 64 << 20
@@ -53,10 +58,8 @@ class EventLog:
         self._max_bytes = max_bytes
         self._path = path
         self._clock = clock
-        try:
+        with explain_write_error(f"--event-log {path}", ConfigError):
             self._file = open_to_append(path)
-        except OSError as error:
-            raise ConfigError(f"--event-log {path} cannot be written: {error.strerror or error}") from None
         self._best_effort = BestEffortWrites(f"--event-log {path}")
         with self._best_effort:
             self._end_torn_line()

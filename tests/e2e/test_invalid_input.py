@@ -239,7 +239,7 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
         ("--name=", "--name is empty: give a value or omit the option"),
         ("--run-name=", "--run-name is empty: give a value or omit the option"),
         ("--token-file DIR/accented", "the token must be printable ASCII"),
-        ("--save-model DIR", "--save-model DIR is a directory, but must be a file"),
+        ("--save-model DIR", "--save-model DIR cannot be written: it is a directory"),
         ("--checkpoint DIR/no/x", "--checkpoint DIR/no/x cannot be written: there is no directory DIR/no"),
         ("--checkpoint DIR/file", "--checkpoint DIR/file is damaged or not a worker's state"),
         ("--tls-ca DIR/no", "--tls-ca DIR/no: No such file"),

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError, ResourceError, RunMismatchError
+from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.protocol.shard import Shard, concat_shard_layouts
 from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.system.atomic_files import check_writable, explain_write_error
 
 
 async def fetch(
@@ -47,7 +47,7 @@ async def fetch(
         if output.exists() and output.samefile(source):
             raise ConfigError(f"--output {output} is the --config-from directory: choose another one")
         save = partial(save_pretrained, source)
-    _check_writable(output, is_directory=config_from is not None)
+    check_writable("--output", output, is_directory=config_from is not None)
     fetched = [await _fetch_shard(Shard(i, len(shards)), address, security) for i, address in enumerate(shards)]
     status, first = fetched[0]
     for (other, _), address in zip(fetched, shards, strict=True):
@@ -57,10 +57,8 @@ async def fetch(
         save = partial(save_model, end_marker=status.end_marker)
     layout = concat_shard_layouts([model.layout for _, model in fetched])
     vector = first.vector if len(fetched) == 1 else np.concatenate([model.vector for _, model in fetched])
-    try:
+    with explain_write_error(f"--output {output}"):
         save(output, layout, vector, first.buffers)
-    except OSError as error:
-        raise ResourceError(f"--output {output} cannot be written: {error.strerror or error}") from None
     size = model_file_bytes(layout)
     if as_json:
         result = {"file": str(output), "run_id": status.run_id, "phase": status.phase, "bytes": size}
@@ -73,24 +71,8 @@ async def fetch(
 
 
 async def _fetch_shard(shard: Shard, address: str, security: ClientSecurity) -> tuple[RunStatus, FetchedModel]:
-    client = AdminClient(address, security)
-    try:
+    async with AdminClient(address, security) as client:
         status = await client.status()
         if (actual := status.config.get("shard")) != str(shard):
             raise RunMismatchError(f"{address} is shard {actual} of its run, not {shard}")
         return status, await client.fetch_model()
-    finally:
-        await client.close()
-
-
-def _check_writable(output: Path, *, is_directory: bool) -> None:
-    """Raise ConfigError if `output` cannot be written, so that a large model is not downloaded in vain."""
-    reason = None
-    if output.exists() and output.is_dir() != is_directory:
-        reason = "it is a file" if is_directory else "it is a directory"
-    elif not output.parent.is_dir():
-        reason = f"there is no directory {output.parent}"
-    elif not os.access(output.parent, os.W_OK):
-        reason = f"no permission to write in {output.parent}"
-    if reason is not None:
-        raise ConfigError(f"--output {output} cannot be written: {reason}")

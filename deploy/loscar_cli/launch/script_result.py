@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import os
 from pathlib import Path
 
 from loscar._attach.script_report import FinalModelRecord
 from loscar_core.errors import ConfigError, ResourceError
+from loscar_proto.system.atomic_files import check_writable, explain_write_error
 
 log = logging.getLogger("loscar")
 
@@ -20,14 +20,9 @@ def resolve_model_path(path: Path | None) -> str | None:
     """
     if path is None:
         return None
-    try:
+    with explain_write_error(f"--save-model {path}", ConfigError):
         path.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"--save-model {path} cannot be written: {error.strerror}") from None
-    if path.is_dir():
-        raise ConfigError(f"--save-model {path} cannot be written: it is a directory")
-    if not os.access(path if path.exists() else path.parent, os.W_OK):
-        raise ConfigError(f"--save-model {path} cannot be written: Permission denied")
+    check_writable("--save-model", path)
     return str(path.absolute())
 
 

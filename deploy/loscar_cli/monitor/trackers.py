@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import MemberStatus, RunStatus, ShareStatus, numeric_fields
+from loscar_proto.system.atomic_files import explain_write_error
 
 log = logging.getLogger("loscar")
 
@@ -56,12 +57,10 @@ def open_trackers(names: Sequence[str], directory: Path, run: str) -> Experiment
         ConfigError: If the directory cannot be written, or Weights & Biases cannot start (without a login, say).
     """
     opened: dict[str, ExperimentTracker] = {}
-    try:
+    with explain_write_error(f"{OPTION_FLAG}: {directory}", ConfigError):
         for name in names:
             directory.mkdir(parents=True, exist_ok=True)
             opened[name] = TensorBoard(directory) if name == "tensorboard" else WeightsAndBiases(directory, run)
-    except OSError as error:
-        raise ConfigError(f"{OPTION_FLAG}: {directory} cannot be written: {error.strerror or error}") from None
     return ExperimentTrackerGroup(opened)
 
 

@@ -16,9 +16,9 @@ from loscar_cli.monitor.dashboard.history import DownsampledSeries, StatusHistor
 from loscar_cli.monitor.status_text import format_summary, format_title
 from loscar_cli.run_dir.reader import load_options, read_loss_curve, read_statuses, read_summary
 from loscar_cli.strict_json import dumps
-from loscar_core.errors import ConfigError, ResourceError
+from loscar_core.errors import ConfigError
 from loscar_core.server.status import MemberStatus, RunStatus
-from loscar_proto.system.atomic_files import write_atomic
+from loscar_proto.system.atomic_files import explain_write_error, write_atomic
 
 
 def write_report(run_dir: Path, page: Path | None = None) -> Path:
@@ -31,10 +31,8 @@ def write_report(run_dir: Path, page: Path | None = None) -> Path:
     """
     page = page or run_dir / "report.html"
     html = _render_page(_build_state(run_dir))
-    try:
+    with explain_write_error(page):
         write_atomic(page, html)
-    except OSError as error:
-        raise ResourceError(f"{page} cannot be written: {error.strerror or error}") from None
     return page
 
 

@@ -6,7 +6,7 @@ import contextlib
 import json
 import time
 from argparse import Namespace
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +15,12 @@ import tomli_w
 from loscar_cli.options import DefaultOptionValue
 from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.strict_json import dumps
-from loscar_core.errors import ConfigError, ResourceError
+from loscar_core.errors import ConfigError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.system.atomic_files import write_atomic
+from loscar_proto.system.atomic_files import explain_write_error, write_atomic
 from loscar_proto.system.log_rotation import append_to_series
 from loscar_proto.system.plugins import load_method
 
@@ -49,7 +49,7 @@ class RunDirectory:
     """
 
     def __init__(self, path: Path | None, *, resume: bool = False) -> None:
-        try:
+        with explain_write_error(f"--output {path or RUNS_DIR}", ConfigError):
             self.path = path if path is not None else _create_timestamped_dir()
             self.config = self.path / "config.toml"
             self.metrics = self.path / "metrics.jsonl"
@@ -61,8 +61,6 @@ class RunDirectory:
                 raise ConfigError(f"--output {self.path} already contains a run: choose another directory")
             (self.path / "logs").mkdir(exist_ok=True)
             (self.path / "workers").mkdir(exist_ok=True)
-        except OSError as error:
-            raise ConfigError(f"--output {path or RUNS_DIR} cannot be written: {error.strerror or error}") from None
 
     @staticmethod
     def is_complete(path: Path) -> bool:
@@ -97,28 +95,20 @@ class RunDirectory:
             for name, value in values.items()
             if value is not None and name not in omitted
         }
-        with _wrap_write_error(self.config):
+        with explain_write_error(self.config):
             write_atomic(self.config, tomli_w.dumps(settings), is_shared=True)
 
     def append_evaluation(self, line: dict[str, Any]) -> None:
-        with _wrap_write_error(self.evaluations):
+        with explain_write_error(self.evaluations):
             append_to_series(self.evaluations, json.dumps(line) + "\n", "elapsed_s")
 
     def write_summary(self, summary: dict[str, Any]) -> None:
-        with _wrap_write_error(self.summary):
+        with explain_write_error(self.summary):
             write_atomic(self.summary, dumps(summary, indent=2) + "\n")
 
     def append_metrics(self, status: RunStatus) -> None:
-        with _wrap_write_error(self.metrics):
+        with explain_write_error(self.metrics):
             append_to_series(self.metrics, to_json(status) + "\n", "elapsed_s")
-
-
-@contextlib.contextmanager
-def _wrap_write_error(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise ResourceError(f"{path} cannot be written: {error.strerror or error}") from None
 
 
 def read_merge_distances(rounds: Iterable[Path]) -> list[tuple[int, float]]:

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import BinaryIO, cast
 from uuid import uuid4
 
-from loscar_core.errors import ResourceError
+from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_proto.system.files import replace_file
 
 log = logging.getLogger("loscar")
@@ -87,6 +87,28 @@ def append_lines(file: FileIO, lines: str) -> None:
         with contextlib.suppress(OSError):
             file.truncate(original_size)
         raise
+
+
+def check_writable(option: str, path: Path, *, is_directory: bool = False) -> None:
+    """Raise ConfigError if the output `path` of `option` cannot be created, so that no work is done in vain."""
+    if path.exists() and path.is_dir() != is_directory:
+        reason = "it is a file" if is_directory else "it is a directory"
+    elif not path.parent.is_dir():
+        reason = f"there is no directory {path.parent}"
+    elif not os.access(path if path.is_char_device() else path.parent, os.W_OK):
+        reason = f"no permission to write in {path.parent}"
+    else:
+        return
+    raise ConfigError(f"{option} {path} cannot be written: {reason}")
+
+
+@contextlib.contextmanager
+def explain_write_error(subject: str | Path, error_type: type[LoscarError] = ResourceError) -> Iterator[None]:
+    """Turn an OSError in the block into an `error_type` that says why `subject` cannot be written."""
+    try:
+        yield
+    except OSError as error:
+        raise error_type(f"{subject} cannot be written: {error.strerror or error}") from None
 
 
 class BestEffortWrites:

@@ -10,9 +10,8 @@ import signal
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import asdict, fields, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -38,13 +37,12 @@ from loscar_core.errors import (
     ConfigError,
     ConnectError,
     InterruptedRunError,
-    ResourceError,
     RunFinishedError,
     RunMismatchError,
     ServerLostError,
 )
 from loscar_proto.formats.model_file import read_end_marker, save_model
-from loscar_proto.system.atomic_files import BestEffortWrites, write_json
+from loscar_proto.system.atomic_files import BestEffortWrites, check_writable, explain_write_error, write_json
 from loscar_proto.system.log_rotation import append_to_series
 from loscar_proto.system.signals import ShutdownSignalHandler
 
@@ -60,9 +58,6 @@ FINISHED_RUN_CONNECT_TIMEOUT_S = 3.0
 
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
 """Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
-
-OUTPUT_OPTIONS = ("save_model", "checkpoint")
-"""Options that name an output file."""
 
 JOIN_OPTIONS = ("name", "slot", "local_steps", "sync_interval_s", "overlap_steps")
 """Options that are passed on to `loscar.join`."""
@@ -177,9 +172,9 @@ def run_worker(
     Raises:
         LoscarError: If an option is invalid, an output cannot be written, or joining or training fails.
     """
-    if not options.slowdown >= 1:
-        raise ConfigError(f"slowdown must be at least 1, got {options.slowdown:g}")
-    _check_outputs(options)
+    for option, path in (("--save-model", options.save_model), ("--checkpoint", options.checkpoint)):
+        if path is not None:
+            check_writable(option, path)
     if options.threads is not None:
         torch.set_num_threads(options.threads)
     if options.checkpoint is not None:
@@ -244,8 +239,8 @@ def run_worker(
 def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -> None:
     """Write the model file, the final checkpoint and the result file that the options request."""
     end_marker = session.status.end_marker if session.finished else ""
-    if options.save_model is not None:
-        with _output_path(options, "save_model") as path:
+    if (path := options.save_model) is not None:
+        with explain_write_error(f"--save-model {path}"):
             values = session.copy_local_values()
             num_parameters = values.size - session.layout.buffer_size
             save_model(
@@ -254,7 +249,7 @@ def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -
         log.info("saved the model in %s", path)
     # Replace the checkpoint only after the model is saved, because it may hold the only other copy.
     if end_marker and options.checkpoint is not None:
-        with _best_effort(options, "checkpoint"):
+        with BestEffortWrites(f"--checkpoint {options.checkpoint}"):
             save_worker_checkpoint(options.checkpoint, {"end_marker": end_marker})
     if options.result is not None:
         with BestEffortWrites(str(options.result)):
@@ -269,39 +264,6 @@ def _exit_already_finished(options: WorkerOptions, reason: str) -> int:
     path = options.save_model or options.checkpoint
     log.info("%s; %s is left unchanged. To train again, use a new --run-name or move that file", reason, path)
     return 0
-
-
-@contextlib.contextmanager
-def _output_path(options: WorkerOptions, output: str) -> Iterator[Path]:
-    """Yield the path of the option `output`, and turn an OSError in the block into a ResourceError that names it."""
-    path: Path = getattr(options, output)
-    try:
-        yield path
-    except OSError as error:
-        raise ResourceError(f"{_option_name(output)} {path} cannot be written: {error.strerror or error}") from None
-
-
-def _best_effort(options: WorkerOptions, output: str) -> BestEffortWrites:
-    """Return a context manager that logs failed writes to a nonessential output instead of raising an error."""
-    return BestEffortWrites(f"{_option_name(output)} {getattr(options, output)}")
-
-
-def _option_name(output: str) -> str:
-    return f"--{output.replace('_', '-')}"
-
-
-def _check_outputs(options: WorkerOptions) -> None:
-    """Raise ConfigError if an output file cannot be written, so that this is noticed before training."""
-    for output in OUTPUT_OPTIONS:
-        option, path = _option_name(output), getattr(options, output)
-        if path is None:
-            continue
-        if path.is_dir():
-            raise ConfigError(f"{option} {path} is a directory, but must be a file")
-        if not path.parent.is_dir():
-            raise ConfigError(f"{option} {path} cannot be written: there is no directory {path.parent}")
-        if not os.access(path.parent, os.W_OK):
-            raise ConfigError(f"{option} {path} cannot be written: the directory is read-only for this user")
 
 
 def _load_optimizer(options: WorkerOptions, optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
