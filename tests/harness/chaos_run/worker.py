@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import argparse
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from chaos_run.audit_log import AuditLog
+from loscar._join import internal_join_options
+from loscar._runner import checkpoint, process
 from loscar._runner.config import WorkerOptions
-from loscar._runner.process import run_worker
 from loscar.session import Session
 from loscar_cli import log_format, options
 from loscar_cli.launch.processes import exit_with_parent
@@ -24,14 +27,21 @@ def run(worker_options: WorkerOptions, directory: Path) -> int:
     audit_logs: list[AuditLog] = []
     sessions: list[Session] = []
 
-    def make_audit_log(model: nn.Module, saved: dict[str, Any] | None) -> AuditLog:
-        audit_log = AuditLog(directory, str(worker_options.name), model, saved)
+    join, save = process._join, checkpoint.save_worker_checkpoint
+
+    def join_audited(values: WorkerOptions, model: nn.Module, saved: dict[str, Any] | None, *others: Any) -> Session:
+        audit_log = AuditLog(directory, str(values.name), model, None if saved is None else saved["audit_log"])
         register_optimizer_step_pre_hook(audit_log.before_step)
         register_optimizer_step_post_hook(audit_log.after_step)
         audit_logs.append(audit_log)
-        return audit_log
+        with patch.object(process, "internal_join_options", partial(internal_join_options, observer=audit_log)):
+            return join(values, model, saved, *others)
 
-    status = run_worker(worker_options, on_join=sessions.append, make_audit_log=make_audit_log)
+    def save_audited(path: Path, state: dict[str, Any]) -> None:
+        save(path, {**state, "audit_log": audit_logs[0].export_state(state["session"])})
+
+    with patch.object(process, "_join", join_audited), patch.object(checkpoint, "save_worker_checkpoint", save_audited):
+        status = process.run_worker(worker_options, on_join=sessions.append)
     for audit_log, session in zip(audit_logs, sessions, strict=False):  # Empty if the run had already finished.
         audit_log.close(session)
     return status

@@ -5,26 +5,17 @@ from __future__ import annotations
 import logging
 import time
 import zipfile
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 
-from loscar._sync.update_observer import SyncObserver
 from loscar.session import Session
 from loscar.tasks.partition import BatchIterator
 from loscar_core.errors import ConfigError
 from loscar_proto.system.atomic_files import open_atomic
 
 log = logging.getLogger("loscar.worker")
-
-
-class StatefulObserver(SyncObserver, Protocol):
-    """An observer of the worker's uploads and merges, such as an audit log, whose records are saved in checkpoints."""
-
-    def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the observer's records as of `session_state`, a `Session.state_dict` that was just created."""
 
 
 class WorkerCheckpointer:
@@ -37,14 +28,12 @@ class WorkerCheckpointer:
         session: Session,
         optimizer: torch.optim.Optimizer,
         batches: BatchIterator,
-        audit_log: StatefulObserver | None = None,
     ) -> None:
         self._path = path
         self._interval_s = interval_s
         self._session = session
         self._optimizer = optimizer
         self._batches = batches
-        self._audit_log = audit_log
         self._saved_at = time.monotonic()
 
     def save_if_due(self) -> None:
@@ -60,8 +49,6 @@ class WorkerCheckpointer:
             "optimizer": self._optimizer.state_dict(),
             "batches": self._batches.state_dict(),
         }
-        if self._audit_log is not None:
-            state["audit_log"] = self._audit_log.export_state(state["session"])
         try:
             save_worker_checkpoint(self._path, state)
         except OSError as error:

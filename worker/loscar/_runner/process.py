@@ -17,16 +17,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from loscar._join import default_name, internal_join_options, join
-from loscar._runner.checkpoint import (
-    StatefulObserver,
-    WorkerCheckpointer,
-    load_worker_checkpoint,
-    save_worker_checkpoint,
-)
+from loscar._runner.checkpoint import WorkerCheckpointer, load_worker_checkpoint, save_worker_checkpoint
 from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar._runner.trainer import Trainer
 from loscar._shared_paths import claim_file
-from loscar._sync.update_observer import SyncObserver
 from loscar._torch.indexing import GPU_DEVICE_TYPES
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
@@ -159,7 +153,6 @@ def run_worker(
     options: WorkerOptions,
     metrics: WorkerMetrics | None = None,
     on_join: Callable[[Session], None] | None = None,
-    make_audit_log: Callable[[torch.nn.Module, dict[str, Any] | None], StatefulObserver] | None = None,
 ) -> int:
     """Train until the run finishes or a signal stops the worker, and return the exit status.
 
@@ -167,7 +160,6 @@ def run_worker(
         options: The command-line options.
         metrics: Receives step and round measurements for Prometheus.
         on_join: Called with the session after joining.
-        make_audit_log: Creates an observer from the model and the observer's checkpointed state, if any.
 
     Raises:
         LoscarError: If an option is invalid, an output cannot be written, or joining or training fails.
@@ -199,12 +191,9 @@ def run_worker(
     model = task.make_model(options.seed).to(choose_device(options.device))
     # The first optimizer imports PyTorch's compiler, which takes seconds. Do that before joining.
     task.make_optimizer(model)
-    audit_log = None
-    if make_audit_log is not None:
-        audit_log = make_audit_log(model, None if saved is None else saved["audit_log"])
     timer = StepTimer(options.step_time_s, options.slowdown, None if metrics is None else metrics.record_step)
     try:
-        session = shutdown.join_interruptibly(lambda: _join(options, model, saved, end_marker, metrics, audit_log))
+        session = shutdown.join_interruptibly(lambda: _join(options, model, saved, end_marker, metrics))
     except (ConnectError, RunMismatchError) as error:
         if has_seen_end:
             return _exit_already_finished(options, "this run has finished and this worker already has its final model")
@@ -223,7 +212,7 @@ def run_worker(
             on_join(session)
         log.info("%s joined run %s", session.name, session.status.run_name)
         checkpointer = WorkerCheckpointer(
-            options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, audit_log
+            options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches
         )
         _train(session, model, trainer, timer, shutdown, checkpointer)
         if not session.finished:
@@ -292,37 +281,30 @@ def _join(
     saved: dict[str, Any] | None,
     end_marker: bytes,
     metrics: WorkerMetrics | None,
-    observer: SyncObserver | None,
 ) -> Session:
     """Join the run with the callbacks that the options ask for."""
-    round_callbacks: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.record_round]
-    if options.rounds_log is not None:
-        path = options.rounds_log
-        best_effort = BestEffortWrites(str(path))
-        is_first = True
-
-        def write(record: RoundRecord) -> None:
-            nonlocal is_first
-            with best_effort:
-                if is_first:
-                    path.open("wb").close()  # Discard the records of an earlier process.
-                    is_first = False
-                append_to_series(path, json.dumps(asdict(record)) + "\n", "merged_s")
-
-        round_callbacks.append(write)
+    log_writes = BestEffortWrites(str(options.rounds_log))
+    is_first_round = True
 
     def on_round(record: RoundRecord) -> None:
-        for callback in round_callbacks:
-            callback(record)
+        nonlocal is_first_round
+        if metrics is not None:
+            metrics.record_round(record)
+        if options.rounds_log is not None:
+            with log_writes:
+                if is_first_round:
+                    options.rounds_log.open("wb").close()  # Discard the records of an earlier process.
+                    is_first_round = False
+                append_to_series(options.rounds_log, json.dumps(asdict(record)) + "\n", "merged_s")
 
-    with internal_join_options(observer=observer, seen_end_marker=end_marker):
+    with internal_join_options(seen_end_marker=end_marker):
         return join(
             options.servers,
             model,
             **{name: getattr(options, name) for name in JOIN_OPTIONS},
             network=NetworkOptions(**{field.name: getattr(options, field.name) for field in fields(NetworkOptions)}),
             run_name=options.run_id.hex(),
-            on_round=on_round if round_callbacks else None,
+            on_round=None if metrics is None and options.rounds_log is None else on_round,
             state_dict=None if saved is None else saved["session"],
             metadata=parse_metadata(options.metadata),
             tune_allocator=True,
