@@ -166,13 +166,13 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     """Run the server and the workers, and return the exit status of the training command."""
     run_dir = args.output / selected.name
     server = LocalServer(settings, run_dir / "logs" / "server.log")
-    await server.start()
+    child = await server.start()
     # These imports take about as long as the server's start.
     from loscar_cli.launch.run_monitor import monitor_run
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
     from loscar_proto.rpc.address import parse_server
 
-    addresses = await server.read_addresses()
+    addresses = await child.read_announcement()
     supervision = asyncio.create_task(server.supervise(), name="server")
     try:
         local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"

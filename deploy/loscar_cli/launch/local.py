@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 import sys
@@ -46,7 +45,6 @@ from loscar_proto.system.signals import ShutdownSignalHandler
 
 STATUS_POLL_INTERVAL_S = 0.25
 METRICS_EVERY_S = 1.0
-START_TIMEOUT_S = 60.0
 DISK_SPACE_TIMEOUT_S = 600.0
 RUN_FINISH_TIMEOUT_S = 60.0
 EXIT_TIMEOUT_S = 2.0
@@ -237,19 +235,11 @@ class LocalRun:
         if self._plan.args.dashboard is not None:
             settings["dashboard"] = self._plan.args.dashboard
         log = self._run_dir.log("server")
-        self._server = server = await self._children.start("loscar_cli server", settings, log, read_stdout=True)
-        assert server.process.stdout is not None
-        with contextlib.suppress(asyncio.TimeoutError):
-            line = await asyncio.wait_for(server.process.stdout.readline(), START_TIMEOUT_S)
-            if line:
-                info: dict[str, str] = json.loads(line)
-                if "dashboard" in info:
-                    self._progress.print(f"dashboard at {info['dashboard']}")
-                return info["listening"]
-        self.shutdown.raise_if_forced()
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(server.process.wait(), EXIT_TIMEOUT_S)
-        raise server.to_error("the server did not start")
+        self._server = await self._children.start("loscar_cli server", settings, log, read_stdout=True)
+        info: dict[str, str] = await self._server.read_announcement()
+        if "dashboard" in info:
+            self._progress.print(f"dashboard at {info['dashboard']}")
+        return info["listening"]
 
     async def _start_links(self, address: str) -> list[str]:
         """Start the link emulator if the plan has links, and return the address that each worker connects to."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import signal
 from collections.abc import Mapping
@@ -36,22 +35,10 @@ class LocalServer:
         self._children = ChildProcesses()
         self._is_stopping = False
 
-    async def start(self) -> None:
+    async def start(self) -> ChildProcess:
+        """Start the server and return its process, which announces the addresses of `loscar server --json`."""
         self._child = await self._children.start("loscar_cli server", self._settings, self._log_file, read_stdout=True)
-
-    async def read_addresses(self) -> dict[str, str]:
-        """Wait until the server listens, and return the addresses that `loscar server --json` prints.
-
-        Raises:
-            LoscarError: The error with which the server has exited instead.
-        """
-        assert self._child.process.stdout is not None
-        line = await self._child.process.stdout.readline()
-        if not line:
-            await self._child.process.wait()
-            raise self._child.to_error("the server did not start")
-        addresses: dict[str, str] = json.loads(line)
-        return addresses
+        return self._child
 
     async def supervise(self) -> None:
         """Return when the server has exited in an orderly way.
@@ -74,7 +61,7 @@ class LocalServer:
                 log.warning("the server was killed; starting it again from its checkpoint")
                 num_restarts += 1
                 await self.start()
-                await self.read_addresses()
+                await self._child.read_announcement()
                 if self._is_stopping:  # The request may have reached the previous process.
                     self._child.process.terminate()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import sys
 import threading
@@ -38,6 +39,19 @@ class ChildProcess:
     process: asyncio.subprocess.Process
     log: Path
     log_start: int
+
+    async def read_announcement(self) -> Any:
+        """Wait for the line of JSON that a child with `read_stdout` prints when it is ready, and return its value.
+
+        Raises:
+            LoscarError: The error with which the child has exited instead.
+        """
+        assert self.process.stdout is not None
+        line = await self.process.stdout.readline()
+        if not line:
+            await self.process.wait()
+            raise self.to_error(f"the {self.name} did not start")
+        return json.loads(line)
 
     def last_error(self) -> str:
         """Return the last error message in the child's log, or the log's last line if it has no error message."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-import json
 import math
 import os
 import socket
@@ -25,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from loscar._sync.connection import Connection, ConnectionOptions
-from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_cli.launch.processes import ChildProcesses
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import encode_view
 from loscar_core.errors import ConfigError, WorkerFailedError
@@ -46,7 +45,6 @@ from loscar_proto.rpc.join_url import JoinUrl
 if TYPE_CHECKING:
     import psutil
 
-MAX_WORKERS = 1024
 PERCENTILES = (50, 95, 99)
 SAMPLE_INTERVAL_S = 0.1
 JOIN_INTERVAL_S = 0.01
@@ -230,12 +228,12 @@ class LoadTest:
             "wire_dtype": "float32",
             "linger": "1s",
         }
-        child, announcement = await _start_child(children, "loscar_cli server", settings, directory / "server.log")
+        child = await children.start("loscar_cli server", settings, directory / "server.log", read_stdout=True)
+        address: str = (await child.read_announcement())["listening"]
         with contextlib.suppress(ImportError):
             import psutil
 
             self._server = psutil.Process(child.process.pid)
-        address: str = announcement["listening"]
         return address
 
     async def _start_links(self, address: str, children: ChildProcesses, directory: Path) -> list[str]:
@@ -245,10 +243,9 @@ class LoadTest:
             return [address] * options.workers
         host, port = parse_address(address, "server")
         settings = {"host": host, "port": port, "link": str(options.link), "workers": options.workers}
-        _, ports = await _start_child(
-            children, "loscar_lab.loadtest.link_emulator_process", settings, directory / "links.log"
-        )
-        targets = [format_address("127.0.0.1", port) for port in ports]
+        program = "loscar_lab.loadtest.link_emulator_process"
+        child = await children.start(program, settings, directory / "links.log", read_stdout=True)
+        targets = [format_address("127.0.0.1", port) for port in await child.read_announcement()]
         if isinstance(address, JoinUrl):  # The certificate and the token also apply behind the links.
             return [JoinUrl(target, address.fingerprint, address.token) for target in targets]
         return targets
@@ -305,14 +302,3 @@ class LoadTest:
             "workers_cpu": round(totals.workers_cpu_s / seconds, 3),
             "model_bytes": 4 * options.num_parameters,
         }
-
-
-async def _start_child(
-    children: ChildProcesses, program: str, settings: dict[str, Any], log: Path
-) -> tuple[ChildProcess, Any]:
-    """Start a child process, and return it together with its first line of output, parsed as JSON."""
-    child = await children.start(program, settings, log, read_stdout=True)
-    line = await child.process.stdout.readline() if child.process.stdout is not None else b""
-    if not line:
-        raise WorkerFailedError(f"the {child.name} of the load test ended: {child.last_error()}")
-    return child, json.loads(line)
