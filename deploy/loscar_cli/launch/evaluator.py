@@ -57,14 +57,11 @@ async def evaluate_global_model(client: AdminClient, task: Task, eval_every: int
 
 async def _write_evaluations(settings: dict[str, Any]) -> None:
     task = load_task(settings["task"], Path(settings["data_dir"]) if "data_dir" in settings else None)
-    client = AdminClient(settings["server"], ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None))
     best_effort = BestEffortWrites(settings["out"])
-    try:
+    async with AdminClient(settings["server"], ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None)) as client:
         async for record in evaluate_global_model(client, task, settings["eval_every"]):
             with best_effort:
                 append_to_series(Path(settings["out"]), json.dumps(record) + "\n", "elapsed_s")
-    finally:
-        await client.close()
 
 
 def main() -> int:

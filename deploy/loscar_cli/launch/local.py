@@ -9,7 +9,6 @@ import signal
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -75,84 +74,6 @@ class LocalRunConfig:
         return [f"w{i}" for i in range(len(self.workers))]
 
 
-class ShutdownRequest:
-    """Tracks the user's termination signals: the first requests a graceful stop, and a repeated one forces it.
-
-    Attributes:
-        requested: Whether any signal has arrived.
-        loop: Event loop on which to call the callbacks while child processes exist, otherwise None.
-    """
-
-    def __init__(self, on_first: Callable[[], None], on_forced: Callable[[], None]) -> None:
-        self._on_first = on_first
-        self._on_forced = on_forced
-        self.requested = False
-        self.forced = asyncio.Event()
-        self.loop: asyncio.AbstractEventLoop | None = None
-
-    def on_signal(self, _: signal.Signals, repeated: bool) -> None:
-        """Handle a signal from `ShutdownSignalHandler`. Without child processes, a repeated signal exits at once."""
-        if self.loop is not None:
-            self.loop.call_soon_threadsafe(self._apply, repeated)
-        elif repeated:
-            os._exit(InterruptedRunError.exit_code)  # An exception could be swallowed by a running import.
-        else:
-            self._apply(repeated)
-
-    def raise_if_forced(self) -> None:
-        if self.forced.is_set():
-            raise InterruptedRunError("forced to stop before the run directory was complete")
-
-    def _apply(self, repeated: bool) -> None:
-        is_first = not self.requested
-        self.requested = True
-        if repeated:
-            self.forced.set()
-            self._on_forced()
-        elif is_first:
-            self._on_first()
-
-
-class RunRecorder:
-    """Records a run's statuses in metrics.jsonl, and forwards statuses and evaluations to experiment trackers.
-
-    Attributes:
-        seconds_to_target: Run time of the first evaluation that reached `target_loss`, or None.
-    """
-
-    def __init__(
-        self,
-        run_dir: RunDirectory,
-        progress: StatusDisplay,
-        trackers: ExperimentTrackerGroup,
-        target_loss: float | None,
-    ) -> None:
-        self._run_dir = run_dir
-        self._progress = progress
-        self._trackers = trackers
-        self._target_loss = target_loss
-        self._best_effort = BestEffortWrites(str(run_dir.metrics))
-        self._evaluated_round = -1
-        self.seconds_to_target: float | None = None
-
-    def record_status(self, status: RunStatus) -> None:
-        with self._best_effort:
-            self._run_dir.append_metrics(status)
-        self._trackers.record(status)
-
-    def poll_evaluations(self) -> None:
-        """Forward new lines of evaluations.jsonl to the trackers, and check whether the target loss is reached."""
-        for evaluation in read_json_lines(self._run_dir.evaluations, {"round", "elapsed_s", "loss"}):
-            if evaluation["round"] <= self._evaluated_round:
-                continue
-            self._evaluated_round = evaluation["round"]
-            self._trackers.evaluation(evaluation)
-            reached = self._target_loss is not None and evaluation["loss"] <= self._target_loss
-            if reached and self.seconds_to_target is None:
-                self.seconds_to_target = seconds = evaluation["elapsed_s"]
-                self._progress.print(f"target reached at {seconds:.2f} s: test loss {evaluation['loss']:.4f}")
-
-
 class LocalRun:
     """Starts, monitors and stops the server, worker and evaluator processes of one run."""
 
@@ -166,9 +87,14 @@ class LocalRun:
         self._plan = plan
         self._run_dir = run_dir
         self._progress = progress
-        self.recorder = RunRecorder(run_dir, progress, trackers or ExperimentTrackerGroup({}), plan.target_loss)
+        self._trackers = trackers or ExperimentTrackerGroup({})
+        self._metrics_writes = BestEffortWrites(str(run_dir.metrics))
         self._children = ChildProcesses()
-        self.shutdown = ShutdownRequest(self._announce_shutdown, self._children.kill_all)
+        self._loop: asyncio.AbstractEventLoop | None = None  # Set while child processes may exist.
+        self._is_interrupted = False
+        self._is_forced = False
+        self._evaluated_round = -1
+        self._seconds_to_target: float | None = None
         self._server: ChildProcess | None = None
         self._workers: list[ChildProcess] = []
         self._evaluator: ChildProcess | None = None
@@ -184,20 +110,17 @@ class LocalRun:
                 exit code belongs to a more specific LoscarError, that error is raised instead.
             InterruptedRunError: If the user forces a stop, or interrupts the run before it has started.
         """
-        self.shutdown.loop = asyncio.get_running_loop()
+        self._loop = asyncio.get_running_loop()
         try:
             address = await self._start_server()
             targets = await self._start_links(address)
-            client = AdminClient(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None))
-            try:
+            async with AdminClient(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None)) as client:
                 await self._start_workers(targets)
                 await self._start_evaluator(address)
                 await self._watch(client)
                 await self._save_model(await client.fetch_model())
                 await self._wait_for_workers()
-            finally:
-                await client.close()
-            self.shutdown.raise_if_forced()
+            self._raise_if_forced()
             assert self._last_status is not None
             plan = self._plan
             return build_summary(
@@ -208,20 +131,41 @@ class LocalRun:
                 task=plan.workers[0].task,
                 links=self._links,
                 target_loss=plan.target_loss,
-                seconds_to_target=self.recorder.seconds_to_target,
+                seconds_to_target=self._seconds_to_target,
             )
         except ConnectError as error:
             raise await self._diagnose_connect_error(error) from None
+        except WorkerFailedError:
+            self._raise_if_forced()  # A forced stop kills a server that is still starting.
+            raise
         finally:
             await self._children.stop_all()
             if self._links is not None:
                 await self._links.close()
-            self.shutdown.loop = None
+            self._loop = None
 
-    def _announce_shutdown(self) -> None:
-        finished = self._last_status is not None and self._last_status.phase == "finished"
-        action = "writing the run directory" if finished else "stopping the run after this round"
-        self._progress.print(f"{action}; interrupt again to stop immediately")
+    def on_signal(self, _: signal.Signals, repeated: bool) -> None:
+        """Stop the run gracefully at the first termination signal, and at once when the user repeats the signal."""
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._interrupt, repeated)
+        elif repeated:
+            os._exit(InterruptedRunError.exit_code)  # An exception could be swallowed by a running import.
+        else:
+            self._interrupt(repeated)
+
+    def _interrupt(self, forced: bool) -> None:
+        if forced:
+            self._is_forced = True
+            self._children.kill_all()
+        elif not self._is_interrupted:
+            finished = self._last_status is not None and self._last_status.phase == "finished"
+            action = "writing the run directory" if finished else "stopping the run after this round"
+            self._progress.print(f"{action}; interrupt again to stop immediately")
+        self._is_interrupted = True
+
+    def _raise_if_forced(self) -> None:
+        if self._is_forced:
+            raise InterruptedRunError("forced to stop before the run directory was complete")
 
     def num_final_rounds(self, summary: dict[str, Any]) -> int:
         """Return the number of final rounds, which the progress table counts but `summary["rounds"]` does not."""
@@ -288,20 +232,33 @@ class LocalRun:
             self._progress.show(status)
             if finished or status.elapsed_s - recorded_s >= METRICS_EVERY_S:
                 recorded_s = status.elapsed_s
-                self.recorder.record_status(status)
+                with self._metrics_writes:
+                    self._run_dir.append_metrics(status)
+                self._trackers.record(status)
                 self._children.rotate_logs()
             if finished:
                 return
             self._check_workers(exited, started=status.elapsed_s >= 0)
-            self.recorder.poll_evaluations()
-            target_reached = self.recorder.seconds_to_target is not None
-            if (self.shutdown.requested or target_reached) and not stop_sent:
+            self.poll_evaluations()
+            target_reached = self._seconds_to_target is not None
+            if (self._is_interrupted or target_reached) and not stop_sent:
                 stop_sent = True
                 if status.elapsed_s < 0:
                     raise InterruptedRunError("interrupted before the run started")
-                await client.stop("interrupted" if self.shutdown.requested else "the target loss is reached")
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self.shutdown.forced.wait(), STATUS_POLL_INTERVAL_S)
+                await client.stop("interrupted" if self._is_interrupted else "the target loss is reached")
+            await asyncio.sleep(STATUS_POLL_INTERVAL_S)
+
+    def poll_evaluations(self) -> None:
+        """Forward new lines of evaluations.jsonl to the trackers, and check whether the target loss is reached."""
+        for evaluation in read_json_lines(self._run_dir.evaluations, {"round", "elapsed_s", "loss"}):
+            if evaluation["round"] <= self._evaluated_round:
+                continue
+            self._evaluated_round = evaluation["round"]
+            self._trackers.evaluation(evaluation)
+            reached = self._plan.target_loss is not None and evaluation["loss"] <= self._plan.target_loss
+            if reached and self._seconds_to_target is None:
+                self._seconds_to_target = seconds = evaluation["elapsed_s"]
+                self._progress.print(f"target reached at {seconds:.2f} s: test loss {evaluation['loss']:.4f}")
 
     async def _diagnose_connect_error(self, error: ConnectError) -> LoscarError:
         """Return the cause of a failed call to the server: a forced stop, the server's exit, or else `error` itself."""
@@ -317,7 +274,7 @@ class LocalRun:
     def _check_server(self) -> None:
         """Raise an error if the server process has exited or the user has forced a stop."""
         assert self._server is not None
-        self.shutdown.raise_if_forced()
+        self._raise_if_forced()
         if self._server.process.returncode is not None:
             raise WorkerFailedError(_describe_exit(self._server))
 
@@ -356,7 +313,7 @@ class LocalRun:
                 return save_model(path, model.layout, model.vector, model.buffers)
             except OSError as error:
                 reason = f"{path} cannot be written: {error.strerror or error}"
-            if self.shutdown.requested or time.monotonic() > deadline:
+            if self._is_interrupted or time.monotonic() > deadline:
                 raise ResourceError(reason)
             if not warned:
                 warned = True
@@ -399,12 +356,12 @@ def execute_run(plan: LocalRunConfig) -> dict[str, Any]:
             return await run.run()
 
     try:
-        with ShutdownSignalHandler(run.shutdown.on_signal):
+        with ShutdownSignalHandler(run.on_signal):
             summary = event_loops.run(run_with_progress())
             summary.update(evaluate_model(run_dir.model, args.task, args.data_dir))
             with BestEffortWrites(str(run_dir.summary)):
                 run_dir.write_summary(summary)
-            run.recorder.poll_evaluations()
+            run.poll_evaluations()
             trackers.result(summary)
     except LoscarError:
         progress.print(f"the run directory is {run_dir.path}")
