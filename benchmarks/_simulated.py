@@ -104,7 +104,7 @@ def simulate_method(
 
 def evaluate_average(task: Task, result: SimulationResult) -> Evaluation:
     """Return the test metrics of the average of the workers' models."""
-    mean = np.mean([v.astype(np.float64) for v in result.per_worker.vectors], axis=0).astype(np.float32)
+    mean = np.mean([v.astype(np.float64) for v in result.vectors], axis=0).astype(np.float32)
     model = task.make_model(0)
     view = FlatModel(model)
     view.load_parameters(mean[: view.layout.num_parameters])

@@ -54,8 +54,8 @@ def main() -> int:
                     "seed": seed,
                     "accuracy": outcome.accuracy,
                     "loss": outcome.loss,
-                    "bytes_up": outcome.result.per_worker.bytes_up[0],
-                    "steps": outcome.result.per_worker.steps,
+                    "bytes_up": outcome.result.workers[0]["bytes_up"],
+                    "steps": [worker["steps"] for worker in outcome.result.workers],
                 }
             )
             print(f"density {density:g} {selection}, seed {seed}: {outcome.accuracy:.4f}", file=sys.stderr, flush=True)

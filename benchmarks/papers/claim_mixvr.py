@@ -126,7 +126,7 @@ def mixvr(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Te
     local = budget - int(np.ceil(SYNC_FRACTION * budget - 1e-9))
     task.configure(lr=rate / (rounds * (local + 1)))
     result = _simulated.simulate_method(task, method, workers=workers, rounds=rounds, seed=seed)
-    return torch.from_numpy(np.mean(result.per_worker.vectors, axis=0, dtype=np.float64))
+    return torch.from_numpy(np.mean(result.vectors, axis=0, dtype=np.float64))
 
 
 def local_sgd(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:

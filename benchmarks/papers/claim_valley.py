@@ -152,7 +152,7 @@ def train(task: Problem, setting: Setting, seed: int) -> Metrics:
     model = task.make_model(0)
     view = FlatModel(model)
     size = view.layout.num_parameters
-    mean = np.mean(np.stack(result.per_worker.vectors, dtype=np.float64), axis=0).astype(np.float32)
+    mean = np.mean(np.stack(result.vectors, dtype=np.float64), axis=0).astype(np.float32)
     view.load_parameters(mean[:size])
     view.load_buffers(mean[size:])
     training_loss, training_accuracy = task.accuracy_on(model, task.train)
@@ -161,7 +161,7 @@ def train(task: Problem, setting: Setting, seed: int) -> Metrics:
     accuracy = task.evaluate(model).accuracy
     width = None
     if setting.method == "dppf":
-        width = valley(task, model, [v[:size] for v in result.per_worker.vectors])
+        width = valley(task, model, [v[:size] for v in result.vectors])
     elif setting.method == "local-sgd":
         width = valley(task, model, [continue_locally(task, mean, i, seed) for i in range(WORKERS)])
     return Metrics(

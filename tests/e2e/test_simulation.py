@@ -61,7 +61,9 @@ def test_simulation_matches_real_processes_bitwise(tmp_path: Path, dtype: WireDt
     names = [n for n, p in load_task("digits").make_model(0).named_parameters() if p.requires_grad]
     real = np.concatenate([saved[n].ravel() for n in names])
     assert _global_model_bytes(result) == real.tobytes()
-    assert json.loads(process.stdout)["contributions"] == result.contributions
+    assert json.loads(process.stdout)["contributions"]["sent"] == sum(
+        worker["contributions"]["sent"] for worker in result.workers
+    )
 
 
 def test_simulation_is_determined_by_its_seed() -> None:
@@ -70,27 +72,27 @@ def test_simulation_is_determined_by_its_seed() -> None:
     second = Simulation(_plan(sync_interval_s=0.2, **plan)).run()
     other = Simulation(_plan(sync_interval_s=0.2, seed=1, **plan)).run()
     assert _global_model_bytes(first) == _global_model_bytes(second)
-    assert first.per_worker.steps == second.per_worker.steps
-    assert first.virtual_seconds == second.virtual_seconds
+    assert [worker["steps"] for worker in first.workers] == [worker["steps"] for worker in second.workers]
+    assert first.status.elapsed_s == second.status.elapsed_s
     assert _global_model_bytes(first) != _global_model_bytes(other)
 
 
 def test_simulated_time_follows_from_links_and_steps() -> None:
     blocking = Simulation(_plan(link="rtt=200ms", overlap_steps=0, final_round=FinalRound.NONE)).run()
     # Six rounds of three steps of the slowest worker and one round trip each.
-    assert blocking.virtual_seconds == pytest.approx(6 * (3 * 0.02 + 0.2), rel=0.01)
+    assert blocking.status.elapsed_s == pytest.approx(6 * (3 * 0.02 + 0.2), rel=0.01)
     # The fast workers wait for the slow worker and the link. The slow worker waits only for the link.
-    assert blocking.per_worker.idle_fraction[2] == pytest.approx(0.2 / 0.26, abs=0.03)
-    assert blocking.per_worker.idle_fraction[0] > blocking.per_worker.idle_fraction[2]
+    assert blocking.workers[2]["idle_fraction"] == pytest.approx(0.2 / 0.26, abs=0.03)
+    assert blocking.workers[0]["idle_fraction"] > blocking.workers[2]["idle_fraction"]
     overlapped = Simulation(_plan(link="rtt=200ms", overlap_steps=None, final_round=FinalRound.NONE)).run()
-    assert max(overlapped.per_worker.idle_fraction) == 0
+    assert max([worker["idle_fraction"] for worker in overlapped.workers]) == 0
 
 
 def test_target_loss_ends_the_run() -> None:
     plan = _plan(rounds=400, eval_every=2, local_steps=8, overlap_steps=None)
     result = Simulation(replace(plan, target_loss=1.0)).run()
     assert result.seconds_to_target is not None
-    assert result.rounds < 400
+    assert result.status.round < 400
     losses = [e.loss for e in result.evaluations]
     assert losses[-1] <= 1.0 < losses[0]
     assert [e.round for e in result.evaluations] == list(range(2, 2 * len(losses) + 1, 2))
@@ -126,7 +128,7 @@ def test_training_converges_with_churn(selection: SelectionKind) -> None:
     plan = replace(plan, churn=WorkerChurn(0.3, interval_s=1.0, downtime_s=0.5))
     result = Simulation(plan).run()
     assert result.deaths > 3
-    assert result.rounds == 41
+    assert result.status.round == 41
     assert summarize(plan, result)["accuracy"] > 0.9
 
 
@@ -135,12 +137,12 @@ def test_more_workers_than_samples() -> None:
     data = plan.task.train
     plan.task.train = ArrayDataset(data.inputs[:3], data.targets[:3])
     result = Simulation(plan).run()
-    assert result.contributions["included"] == 5 * 3
+    assert sum(worker["contributions"]["included"] for worker in result.workers) == 5 * 3
 
 
 def test_both_merges_and_every_selection_run() -> None:
     for selection in (SelectionKind.RANDOM, SelectionKind.ALL, SelectionKind.TOPK):
-        assert Simulation(_plan(selection=selection, merge=MergeKind.OVERWRITE)).run().rounds == 7
+        assert Simulation(_plan(selection=selection, merge=MergeKind.OVERWRITE)).run().status.round == 7
 
 
 def test_invalid_plans_are_rejected() -> None:
@@ -165,4 +167,4 @@ def test_rounds_take_the_cpu_time_of_their_values(costs: CpuCosts, total_ns: flo
     cpu_s = 1e-9 * total_ns * payload_scale * result.tuner.count
     # The run ends at the last commit, before the workers merge it.
     last_merge_s = cpu_s / 2 if costs.worker_ns else 0
-    assert result.virtual_seconds == pytest.approx(4 * (3 * 0.01 + cpu_s) - last_merge_s, rel=0.01)
+    assert result.status.elapsed_s == pytest.approx(4 * (3 * 0.01 + cpu_s) - last_merge_s, rel=0.01)

@@ -58,7 +58,9 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     assert [session.stats.progress for session in before] == [0, 0, 0]
     result = simulation.run()
     assert result.deaths > 0
-    assert [w.session.stats.progress for w in simulation._workers if w.alive] == [1.0] * sum(result.per_worker.finished)
+    assert [w.session.stats.progress for w in simulation._workers if w.alive] == [1.0] * sum(
+        [worker["finished"] for worker in result.workers]
+    )
     assert all(early <= late for values in seen.values() for early, late in pairwise(values))
     # Other workers' steps are known within two heartbeats. Rounds and times arrive with the next message.
     assert max(spread) <= (2 * HEARTBEAT_INTERVAL_S / 0.2 / 300 if "max_steps" in end else 0.03)

@@ -17,6 +17,7 @@ from torch import nn
 from loscar._torch.flat_model import FlatModel
 from loscar.optim.mixvr import MixVR
 from loscar.tasks import load_task
+from loscar_cli.run_dir.summary import CONTRIBUTION_COUNTS
 from loscar_core.errors import ConfigError
 from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.mixvr import MixVr, MixVrSchedule
@@ -231,7 +232,7 @@ def test_loss_with_restarted_workers_is_close_to_the_loss_without() -> None:
         crashes = WorkerChurn(churn, interval_s=0.4, downtime_s=0.1)
         plan = SimulationPlan(task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=crashes, eval_every=10)
         result = Simulation(plan).run()
-        counts = result.contributions
+        counts = {key: sum(worker["contributions"][key] for worker in result.workers) for key in CONTRIBUTION_COUNTS}
         assert counts["sent"] == counts["included"] + counts["deferred"] + counts["outstanding"]
         results.append((result.deaths, result.evaluations[-1].loss))
     (no_deaths, stable_loss), (deaths, churn_loss) = results

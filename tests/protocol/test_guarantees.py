@@ -82,7 +82,7 @@ def simulate(*plan: Any) -> tuple[SimulationResult, float]:
 def steps_never_wait_for_the_network(seed: int) -> None:
     """A round takes as long as ten steps."""
     result, waited_s = simulate(seed, 2, "20s", "1", "rtt=1s,rate=1mbit")
-    assert result.rounds > 10
+    assert result.status.round > 10
     assert waited_s == 0, "training has waited"
 
 
@@ -90,14 +90,14 @@ def rounds_never_wait_for_a_slow_machine(seed: int) -> None:
     """A step of the last worker takes as long as thirty steps of the others."""
     result, waited_s = simulate(seed, 3, "20s", "1,1,30", LINK)
     assert waited_s == 0
-    assert result.per_worker.steps[2] < 10
-    assert result.rounds > 5 * result.per_worker.steps[2], "rounds waited for the slow worker's steps"
+    assert result.workers[2]["steps"] < 10
+    assert result.status.round > 5 * result.workers[2]["steps"], "rounds waited for the slow worker's steps"
 
 
 def slow_link_does_not_delay_other_workers(seed: int) -> None:
     result, waited_s = simulate(seed, 3, "40s", "1", f"{LINK};{LINK};rtt=3s,rate=10kbit")
     assert waited_s == 0
-    assert result.rounds > 3 * 40 / 3, "rounds waited for the slow link"
+    assert result.status.round > 3 * 40 / 3, "rounds waited for the slow link"
 
 
 def worker_outage_does_not_stall_rounds(seed: int) -> None:
@@ -134,7 +134,7 @@ def run_with_faults(seed: int, changes: list[str]) -> None:
 def all_workers_hold_the_same_model(seed: int) -> None:
     result, _ = simulate(seed, 3, "5s", "1,1,3", LINK)
     assert result.global_model is not None
-    assert {vector.tobytes() for vector in result.per_worker.vectors} == {result.global_model.parameters.tobytes()}, (
+    assert {vector.tobytes() for vector in result.vectors} == {result.global_model.parameters.tobytes()}, (
         "the workers' models differ"
     )
 
@@ -150,10 +150,10 @@ def single_worker_matches_plain_training(seed: int) -> None:
     trainer = Trainer(
         task, model, LoscarSgd(), BatchIterator(task.train, sample_indices, task.batch_size, seed=seed, slot=0)
     )
-    for _ in range(result.per_worker.steps[0]):
+    for _ in range(result.workers[0]["steps"]):
         trainer.step()
     alone = parameters_to_vector(model.parameters()).detach()
-    relative_error = (torch.from_numpy(result.per_worker.vectors[0]) - alone).norm() / (alone - start).norm()
+    relative_error = (torch.from_numpy(result.vectors[0]) - alone).norm() / (alone - start).norm()
     assert relative_error < 0.02, "the model differs from that of plain training"
 
 

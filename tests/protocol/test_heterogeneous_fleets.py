@@ -100,7 +100,7 @@ def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None
     result = run.run()
     assert result.virtual_seconds < 300 * STEP_S + 3
     assert run.logged("the final model lacks progress of worker w1: it has taken no steps recently")
-    assert result.per_worker.vectors[1].tobytes() == result.per_worker.vectors[0].tobytes()
+    assert result.vectors[1].tobytes() == result.vectors[0].tobytes()
 
 
 @pytest.mark.slow

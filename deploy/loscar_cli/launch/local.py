@@ -20,7 +20,7 @@ from loscar_cli.options import to_settings
 from loscar_cli.run_dir.reader import load_options, read_json_lines
 from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.saved_model import evaluate_model
-from loscar_cli.run_dir.summary import build_summary, format_test_result
+from loscar_cli.run_dir.summary import format_outcome, summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.stdio import best_effort_stream
 from loscar_core.errors import (
@@ -31,7 +31,6 @@ from loscar_core.errors import (
     WorkerFailedError,
 )
 from loscar_core.protocol.config import RunConfig
-from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxyGroup
@@ -123,16 +122,11 @@ class LocalRun:
             self._raise_if_forced()
             assert self._last_status is not None
             plan = self._plan
-            return build_summary(
-                plan.config,
-                plan.worker_names,
-                self._last_status,
-                self._run_dir,
-                task=plan.workers[0].task,
-                links=self._links,
-                target_loss=plan.target_loss,
-                seconds_to_target=self._seconds_to_target,
-            )
+            summary = summarize_directory(plan.config, self._last_status, plan.worker_names, self._run_dir)
+            summary.update(task=plan.args.task, target_loss=plan.target_loss, seconds_to_target=self._seconds_to_target)
+            if self._links is not None:
+                summary.update(bytes_wire_up=self._links.bytes_up, bytes_wire_down=self._links.bytes_down)
+            return summary
         except ConnectError as error:
             raise await self._diagnose_connect_error(error) from None
         except WorkerFailedError:
@@ -167,9 +161,12 @@ class LocalRun:
         if self._is_forced:
             raise InterruptedRunError("forced to stop before the run directory was complete")
 
-    def num_final_rounds(self, summary: dict[str, Any]) -> int:
-        """Return the number of final rounds, which the progress table counts but `summary["rounds"]` does not."""
-        return 0 if self._last_status is None else max(0, self._last_status.round - int(summary["rounds"]))
+    def describe_length(self, summary: dict[str, Any]) -> str:
+        """Return the run's length, with the final rounds, which the status counts but `summary["rounds"]` does not."""
+        assert self._last_status is not None
+        num_final = self._last_status.round - summary["rounds"]
+        final = f" + {num_final} final" if num_final else ""
+        return f"{summary['rounds']}{final} rounds in {summary['wall_seconds']:.1f} s"
 
     # --- Startup ---
 
@@ -369,8 +366,8 @@ def execute_run(plan: LocalRunConfig) -> dict[str, Any]:
     finally:
         trackers.close()
     if not args.json:
-        _print_result(plan, run_dir, summary, run.num_final_rounds(summary))
-        print(_write_report(run_dir), file=best_effort_stream(sys.stdout), flush=True)
+        lines = [format_outcome(summary, run.describe_length(summary)), f"the run directory is {run_dir.path}"]
+        print(*lines, _write_report(run_dir), sep="\n", file=best_effort_stream(sys.stdout), flush=True)
     return summary
 
 
@@ -380,18 +377,3 @@ def _write_report(run_dir: RunDirectory) -> str:
         return f"the report is {write_report(run_dir.path)}"
     except LoscarError as error:  # The model is saved, so the run has still succeeded.
         return f"there is no report: {error}"
-
-
-def _print_result(plan: LocalRunConfig, run_dir: RunDirectory, summary: dict[str, Any], num_final_rounds: int) -> None:
-    max_idle = max((fraction for fraction in summary["idle_fraction"] if fraction is not None), default=0)
-    final_rounds = f" + {num_final_rounds} final" if num_final_rounds else ""
-    lines = [
-        f"global model: {format_test_result(summary)}",
-        f"after {summary['rounds']}{final_rounds} rounds in {summary['wall_seconds']:.1f} s; "
-        f"no worker waited more than {max_idle:.1%} of that time",
-    ]
-    lines += [describe_missing_final_update(name, reason) for name, reason in summary["lost_progress"].items()]
-    if plan.target_loss is not None and summary["seconds_to_target"] is None:
-        lines.append(f"target loss {plan.target_loss:g} NOT reached")
-    lines.append(f"the run directory is {run_dir.path}")
-    print("\n".join(lines), file=best_effort_stream(sys.stdout), flush=True)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from loscar_cli.monitor.trackers import open_trackers
 from loscar_cli.run_dir.reader import load_options, read_statuses
 from loscar_cli.run_dir.report import write_report
-from loscar_cli.run_dir.summary import build_summary
+from loscar_cli.run_dir.summary import summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_core.server.status import RunStatus
@@ -112,7 +112,7 @@ class ServerRunWriter:
             state = await service.copy_state()
             if service.step_down_reason is not None or state is None:
                 return
-            self._run_dir.write_summary(build_summary(state.config, list(members), status, self._run_dir))
+            self._run_dir.write_summary(summarize_directory(state.config, status, list(members), self._run_dir))
             if state.config.shard.count == 1:
                 replica = state.replica
                 end_marker = state.config.end_marker(state.run_id).hex()

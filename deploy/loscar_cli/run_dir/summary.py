@@ -1,25 +1,19 @@
-"""Builds summary.json from a run's directory and the server's last status."""
+"""Builds and describes summary.json, for real and simulated runs."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from loscar_cli.run_dir.writer import (
-    RunDirectory,
-    method_options,
-    read_merge_distances,
-    summarize_settings,
-    valley_width,
-)
+from loscar_cli.run_dir.reader import read_json_lines
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import MemberStatus, RunStatus
-
-if TYPE_CHECKING:
-    from loscar_netem.proxy import LinkProxyGroup
+from loscar_proto.system.plugins import load_method
 
 CONTRIBUTION_COUNTS = ("sent", "included", "deferred", "outstanding")
 
@@ -30,56 +24,86 @@ def format_test_result(result: Mapping[str, Any]) -> str:
     return f"test {loss}" if result["accuracy"] is None else f"test accuracy {result['accuracy']:.4f}, {loss}"
 
 
+def format_outcome(summary: Mapping[str, Any], length: str) -> str:
+    """Format the result of a run with a built-in task. `length` is a phrase such as "12 rounds in 3.0 s"."""
+    max_idle = max((fraction for fraction in summary["idle_fraction"] if fraction is not None), default=0)
+    lines = [
+        f"global model: {format_test_result(summary)}",
+        f"after {length}; no worker waited more than {max_idle:.1%} of that time",
+    ]
+    lines += [describe_missing_final_update(name, reason) for name, reason in summary["lost_progress"].items()]
+    if summary["target_loss"] is not None and summary["seconds_to_target"] is None:
+        lines.append(f"target loss {summary['target_loss']:g} NOT reached")
+    return "\n".join(lines)
+
+
 def build_summary(
-    config: RunConfig,
-    names: Sequence[str],
-    last_status: RunStatus,
-    run_dir: RunDirectory,
-    *,
-    task: str | None = None,
-    links: LinkProxyGroup | None = None,
-    target_loss: float | None = None,
-    seconds_to_target: float | None = None,
+    config: RunConfig, status: RunStatus, workers: Sequence[Mapping[str, Any]], distances: Sequence[tuple[int, float]]
 ) -> dict[str, Any]:
-    """Return the contents of summary.json (see schemas/summary.schema.json), with null for loss and accuracy.
+    """Return the contents of summary.json (see schemas/summary.schema.json), with null for what a server cannot know.
 
     Args:
-        names: Names of the workers, ordered by slot.
-        last_status: Status of the server at the end of the run.
-        run_dir: Directory with the workers' results and round logs.
-        links: Link emulator that counted the bytes on the wire, if any.
-        seconds_to_target: Run time at which the target loss was reached, if it was.
+        status: Status of the server at the end of the run.
+        workers: The workers' results as in workers/NAME.json, ordered by slot.
+        distances: (round, distance to the average) of each merge, for methods that keep the workers apart.
     """
-    workers = [_worker_result(run_dir, name, last_status) for name in names]
-    rounds = 0
-    if last_status.num_parameters:
-        rounds = max(0, last_status.round - num_final_rounds(config, last_status.num_parameters, TransferSizes()))
+    method = load_method(config.method)
+    final_rounds = num_final_rounds(config, status.num_parameters, TransferSizes()) if status.num_parameters else 0
     return {
-        "task": task,
-        **summarize_settings(config, len(workers)),
-        "term": last_status.term,
-        "first_round": last_status.first_round,
-        "rounds": rounds,
+        "task": None,
+        "method": method.name,
+        "merge": config.merge.value if method.uses_merge else None,
+        "workers": len(workers),
+        "density": config.density if config.density is not None else "auto",
+        "selection": config.selection.value if config.selection else "auto",
+        "overlap_steps": config.overlap_steps if config.overlap_steps is not None else "auto",
+        "local_steps": config.local_steps if config.local_steps is not None else "auto",
+        "wire_dtype": config.wire_dtype.value if config.wire_dtype else "auto",
+        "seed": config.seed,
+        "term": status.term,
+        "first_round": status.first_round,
+        "rounds": max(0, status.round - final_rounds),
         "final": config.final_round.value,
         "steps": [w["steps"] for w in workers],
-        "wall_seconds": last_status.elapsed_s,
+        "wall_seconds": status.elapsed_s,
         "loss": None,
         "accuracy": None,
-        "target_loss": target_loss,
-        "seconds_to_target": seconds_to_target,
+        "target_loss": None,
+        "seconds_to_target": None,
         "bytes_up": [w["bytes_up"] for w in workers],
         "bytes_down": [w["bytes_down"] for w in workers],
-        "bytes_wire_up": links.bytes_up if links else None,
-        "bytes_wire_down": links.bytes_down if links else None,
+        "bytes_wire_up": None,
+        "bytes_wire_down": None,
         "step_seconds_median": [w["step_seconds_median"] for w in workers],
         "idle_fraction": [w["idle_fraction"] for w in workers],
         "contributions": {key: sum(w["contributions"][key] for w in workers) for key in CONTRIBUTION_COUNTS},
         "reconnects": sum(w["reconnects"] for w in workers),
-        "stopped": last_status.stop_reason,
-        "lost_progress": last_status.lost_progress,
-        "method_options": method_options(config),
-        **valley_width(read_merge_distances(run_dir.worker_rounds(name) for name in names)),
+        "stopped": status.stop_reason,
+        "lost_progress": status.lost_progress,
+        "method_options": {name: getattr(value, "value", value) for name, value in method.settings().items()},
+        **_valley_width(distances),
     }
+
+
+def _valley_width(distances: Sequence[tuple[int, float]]) -> dict[str, float]:
+    """Return the "valley_width" entry of summary.json, or nothing if there are no distances.
+
+    The width is a worker's distance to the average just after a merge, averaged over all workers and the last fifth of
+    the rounds.
+    """
+    last = max((round_ for round_, _ in distances), default=0)
+    # The workers start at one point, so the early rounds understate the width.
+    late = [distance for round_, distance in distances if round_ > 0.8 * last]
+    return {"valley_width": sum(late) / len(late)} if late else {}
+
+
+def summarize_directory(
+    config: RunConfig, status: RunStatus, names: Sequence[str], run_dir: RunDirectory
+) -> dict[str, Any]:
+    """Call `build_summary` with the results and round logs that the workers `names` have written to `run_dir`."""
+    records = (record for name in names for record in read_json_lines(run_dir.worker_rounds(name), {"round"}))
+    distances = [(record["round"], record["distance"]) for record in records if record.get("distance") is not None]
+    return build_summary(config, status, [_worker_result(run_dir, name, status) for name in names], distances)
 
 
 def _worker_result(run_dir: RunDirectory, name: str, last_status: RunStatus) -> dict[str, Any]:

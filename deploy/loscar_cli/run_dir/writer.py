@@ -6,14 +6,12 @@ import contextlib
 import json
 import time
 from argparse import Namespace
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import tomli_w
 
 from loscar_cli.options import DefaultOptionValue
-from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError
 from loscar_core.options import iter_options
@@ -22,7 +20,6 @@ from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.system.atomic_files import explain_write_error, write_atomic
 from loscar_proto.system.log_rotation import append_to_series
-from loscar_proto.system.plugins import load_method
 
 RUNS_DIR = Path("runs")
 # "server" may be a join URL, which contains a secret.
@@ -109,48 +106,6 @@ class RunDirectory:
     def append_metrics(self, status: RunStatus) -> None:
         with explain_write_error(self.metrics):
             append_to_series(self.metrics, to_json(status) + "\n", "elapsed_s")
-
-
-def read_merge_distances(rounds: Iterable[Path]) -> list[tuple[int, float]]:
-    """Return (round, distance to the average) for each merge in the given round logs that recorded a distance."""
-    records = (record for path in rounds for record in read_json_lines(path, {"round"}))
-    return [(r["round"], r["distance"]) for r in records if r.get("distance") is not None]
-
-
-def summarize_settings(config: RunConfig, workers: int) -> dict[str, Any]:
-    """Return the run's main settings in the form used by summary.json."""
-    method = load_method(config.method)
-    return {
-        "method": method.name,
-        "merge": config.merge.value if method.uses_merge else None,
-        "workers": workers,
-        "density": config.density if config.density is not None else "auto",
-        "selection": config.selection.value if config.selection else "auto",
-        "overlap_steps": config.overlap_steps if config.overlap_steps is not None else "auto",
-        "local_steps": config.local_steps if config.local_steps is not None else "auto",
-        "wire_dtype": config.wire_dtype.value if config.wire_dtype else "auto",
-        "seed": config.seed,
-    }
-
-
-def valley_width(distances: Sequence[tuple[int, float]]) -> dict[str, float]:
-    """Return the "valley_width" entry of summary.json, for methods that keep the workers apart, such as DPPF.
-
-    The width is a worker's distance to the average just after a merge, averaged over all workers and the last fifth of
-    the rounds.
-
-    Args:
-        distances: (round, distance) of each merge. If it is empty, so is the result.
-    """
-    last = max((round_ for round_, _ in distances), default=0)
-    # The workers start at one point, so the early rounds understate the width.
-    late = [distance for round_, distance in distances if round_ > 0.8 * last]
-    return {"valley_width": sum(late) / len(late)} if late else {}
-
-
-def method_options(config: RunConfig) -> dict[str, Any]:
-    """Return the options of the run's training method by name, including defaults."""
-    return {k: getattr(v, "value", v) for k, v in load_method(config.method).settings().items()}
 
 
 def _create_timestamped_dir() -> Path:

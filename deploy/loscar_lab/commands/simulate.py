@@ -33,7 +33,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     with exit_on_interrupt():
         require_torch()
-        from loscar_cli.run_dir.summary import format_test_result
+        from loscar_cli.run_dir.summary import format_outcome, format_test_result
         from loscar_lab.simulator.simulator import execute
 
     plan = simulation_plan(args)
@@ -43,13 +43,7 @@ def run(args: Namespace) -> int:
         return 0
     for evaluation in summary["evaluations"]:
         print(f"{evaluation['time']:8.1f} s  round {evaluation['round']}  {format_test_result(evaluation)}")
-    print(
-        f"global model: {format_test_result(summary)}\n"
-        f"after {summary['rounds']} rounds in {summary['virtual_seconds']:.1f} virtual seconds; "
-        f"no worker waited more than {max(summary['idle_fraction']):.1%} of that time"
-    )
-    if plan.target_loss is not None and summary["seconds_to_target"] is None:
-        print(f"target loss {plan.target_loss:g} NOT reached")
+    print(format_outcome(summary, f"{summary['rounds']} rounds in {summary['virtual_seconds']:.1f} virtual seconds"))
     if args.output is not None:
         print(f"wrote the run directory {args.output}")
     return 0

@@ -16,7 +16,7 @@ from loscar_proto.system.atomic_files import write_json
 from loscar_proto.system.log_rotation import append_to_series
 
 if TYPE_CHECKING:
-    from loscar_lab.simulator.result import SimulatedEvaluation, SimulationPlan, SimulationResult
+    from loscar_lab.simulator.result import SimulatedEvaluation, SimulationResult
 
 STATUS_INTERVAL_S = 1.0
 MAX_BUFFERED_LINES = 100
@@ -46,25 +46,10 @@ class Recorder:
         line = {"round": evaluation.round, "elapsed_s": evaluation.time, "steps": evaluation.steps}
         self.run_dir.append_evaluation({**line, "loss": evaluation.loss, "accuracy": evaluation.accuracy})
 
-    def finish(self, plan: SimulationPlan, result: SimulationResult, summary: dict[str, Any]) -> None:
+    def finish(self, result: SimulationResult, summary: dict[str, Any]) -> None:
         """Write each worker's result, the models and the summary."""
-        per_worker = result.per_worker
-        for slot in range(plan.workers):
-            name = f"w{slot}"
-            worker_result = {
-                "name": name,
-                "slot": slot,
-                "finished": per_worker.finished[slot],
-                "steps": per_worker.steps[slot],
-                "run_seconds": per_worker.run_seconds[slot],
-                "idle_fraction": per_worker.idle_fraction[slot],
-                "step_seconds_median": plan.step_s[slot],
-                "bytes_up": per_worker.bytes_up[slot],
-                "bytes_down": per_worker.bytes_down[slot],
-                "contributions": per_worker.contributions[slot],
-                "reconnects": 0,
-            }
-            write_json(self.run_dir.worker_result(name), worker_result)
+        for worker in result.workers:
+            write_json(self.run_dir.worker_result(worker["name"]), worker)
         if (model := result.global_model) is not None:
             save_model(self.run_dir.model, model.layout, model.parameters, model.buffers)
             for slot, values in result.local_models.items():

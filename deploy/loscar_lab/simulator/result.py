@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from loscar.round_record import RoundRecord
 from loscar.tasks import Task
-from loscar_cli.run_dir.writer import method_options, summarize_settings, valley_width
+from loscar_cli.run_dir.summary import build_summary
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.status import RunStatus
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_netem.link_spec import LinkSpec
@@ -142,108 +141,53 @@ class GlobalModel:
     buffers: Floats
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerResults:
-    """The final state of the simulated workers. Each list has one entry per worker.
-
-    Attributes:
-        idle_fraction: Fraction of the run time in which training was blocked.
-        finished: Whether the worker was alive at the end of the run.
-        run_seconds: Elapsed time of the run when the worker finished or died.
-        bytes_up, bytes_down: Payload bytes sent and received.
-        wire_up, wire_down: Bytes sent and received on the link, including framing and heartbeats.
-        vectors: The local model as float32: the parameters, followed by the buffers.
-        contributions: Number of updates that were sent, included in an average, deferred or are outstanding.
-    """
-
-    steps: list[int] = field(default_factory=list)
-    idle_fraction: list[float] = field(default_factory=list)
-    finished: list[bool] = field(default_factory=list)
-    run_seconds: list[float] = field(default_factory=list)
-    bytes_up: list[int] = field(default_factory=list)
-    bytes_down: list[int] = field(default_factory=list)
-    wire_up: list[int] = field(default_factory=list)
-    wire_down: list[int] = field(default_factory=list)
-    vectors: list[Floats] = field(default_factory=list)
-    contributions: list[dict[str, int]] = field(default_factory=list)
-
-
 @dataclass
 class SimulationResult:
     """The result of a simulation.
 
     Attributes:
         started_s: Virtual time at which the run's clock started.
-        virtual_seconds: Duration of the run, counted from `started_s`.
-        rounds: Committed rounds, including the final rounds.
+        status: The server's status at the end of the run.
+        workers: Each worker's result, as a real worker writes it to workers/NAME.json.
+        vectors: Each worker's final local model as float32: the parameters, followed by the buffers.
+        wire_up, wire_down: Bytes on each worker's link, including framing and heartbeats.
         seconds_to_target: Run time until the target loss was reached. None if it was not reached.
         deaths: Number of workers that churn killed.
         global_model: The final global model. None if training never started.
         tuner: The auto-tuner, which holds the settings of the last training round.
-        lost_progress: The workers whose unsent training is missing from the global model, with the reasons.
         local_models: With `keep_models`, each worker's parameters and buffers after its last training round.
         distances: (round, distance from the mean) for every merge, for methods that keep the workers apart.
     """
 
     started_s: float = 0.0
-    virtual_seconds: float = 0.0
-    rounds: int = 0
+    status: RunStatus = field(default_factory=RunStatus)
+    workers: list[dict[str, Any]] = field(default_factory=list)
+    vectors: list[Floats] = field(default_factory=list)
+    wire_up: list[int] = field(default_factory=list)
+    wire_down: list[int] = field(default_factory=list)
     evaluations: list[SimulatedEvaluation] = field(default_factory=list)
     seconds_to_target: float | None = None
-    per_worker: WorkerResults = field(default_factory=WorkerResults)
     deaths: int = 0
     global_model: GlobalModel | None = None
     tuner: AutoTuner | None = None
-    stop_reason: str = ""
-    lost_progress: dict[str, str] = field(default_factory=dict)
     local_models: dict[int, Floats] = field(default_factory=dict)
     distances: list[tuple[int, float]] = field(default_factory=list)
-
-    @property
-    def contributions(self) -> dict[str, int]:
-        """Number of updates of all workers that were sent, included in an average, deferred, or are outstanding."""
-        totals: Counter[str] = Counter()
-        for counts in self.per_worker.contributions:
-            totals.update(counts)
-        return dict(totals)
 
 
 def summarize(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]:
     """Evaluate the final model, and return the contents of `summary.json` for a simulation."""
-    config = plan.config
-    task = plan.task
-    final_rounds = 0
-    metrics = None
+    summary = build_summary(plan.config, result.status, result.workers, result.distances)
+    summary["virtual_seconds"] = summary.pop("wall_seconds")
+    del summary["reconnects"]
     if (model := result.global_model) is not None:
-        final_rounds = num_final_rounds(config, model.layout.num_parameters, plan.sizes)
-        metrics = Evaluator(task, config.seed).evaluate(model.parameters, model.buffers)
-    return {
-        "task": task.name,
-        **summarize_settings(config, plan.workers),
-        "term": 1,
-        "first_round": 1,
-        "rounds": max(0, result.rounds - final_rounds),
-        "final": config.final_round.value,
-        "steps": result.per_worker.steps,
-        "virtual_seconds": result.virtual_seconds,
-        "loss": None if metrics is None else metrics.loss,
-        "accuracy": None if metrics is None else metrics.accuracy,
+        metrics = Evaluator(plan.task, plan.config.seed).evaluate(model.parameters, model.buffers)
+        summary.update(loss=metrics.loss, accuracy=metrics.accuracy)
+    return summary | {
+        "task": plan.task.name,
         "target_loss": plan.target_loss,
         "seconds_to_target": result.seconds_to_target,
-        "bytes_up": result.per_worker.bytes_up,
-        "bytes_down": result.per_worker.bytes_down,
-        "bytes_wire_up": result.per_worker.wire_up,
-        "bytes_wire_down": result.per_worker.wire_down,
-        "step_seconds_median": list(plan.step_s),
-        "idle_fraction": result.per_worker.idle_fraction,
-        "contributions": result.contributions,
+        "bytes_wire_up": result.wire_up,
+        "bytes_wire_down": result.wire_down,
         "deaths": result.deaths,
-        "evaluations": [
-            {"time": e.time, "round": e.round, "steps": e.steps, "loss": e.loss, "accuracy": e.accuracy}
-            for e in result.evaluations
-        ],
-        "stopped": result.stop_reason,
-        "lost_progress": result.lost_progress,
-        "method_options": method_options(config),
-        **valley_width(result.distances),
+        "evaluations": [asdict(evaluation) for evaluation in result.evaluations],
     }

@@ -42,7 +42,6 @@ from loscar_lab.simulator.result import (
     SimulatedMerge,
     SimulationPlan,
     SimulationResult,
-    WorkerResults,
     summarize,
 )
 from loscar_lab.simulator.worker import SimulatedSync
@@ -175,7 +174,6 @@ class Simulation:
             downlink,
             session,
             trainer,
-            flat_model,
             Processor(self._events),
         )
 
@@ -195,14 +193,8 @@ class Simulation:
 
     def _on_server_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
         for effect in effects:
-            match effect:
-                case fx.RunStarted(elapsed_s=elapsed_s):
-                    self._result.started_s = self._events.now - elapsed_s
-                case fx.RunFinished(reason):
-                    self._result.stop_reason = reason
-                    self._result.lost_progress = self._server.ending.all_lost_progress
-                case _:
-                    pass
+            if isinstance(effect, fx.RunStarted):
+                self._result.started_s = self._events.now - effect.elapsed_s
         self._all_reduce.poll()  # An all-reduce may have been waiting for a worker that just left.
 
     def _on_delivery(self, worker: SimulatedWorker) -> None:
@@ -334,21 +326,12 @@ class Simulation:
     def _complete_result(self) -> SimulationResult:
         result = self._result
         replica = self._server.replica
-        result.virtual_seconds = self._server.handler.elapsed_s(self._events.now)
-        result.rounds = replica.position.round if replica else 0
-        sessions = [worker.session for worker in self._workers]
-        result.per_worker = WorkerResults(
-            steps=[session.stats.steps for session in sessions],
-            idle_fraction=[session.stats.idle_fraction for session in sessions],
-            finished=[session.finished for session in sessions],
-            run_seconds=[w.session.stats.elapsed_s if w.alive else w.died_s for w in self._workers],
-            bytes_up=[session.engine.builder.bytes_up for session in sessions],
-            bytes_down=[session.engine.bytes_down for session in sessions],
-            wire_up=[worker.uplink.bytes_sent for worker in self._workers],
-            wire_down=[worker.downlink.bytes_sent for worker in self._workers],
-            vectors=[session.flat_model.read_values() for session in sessions],
-            contributions=[session.count_contributions() for session in sessions],
-        )
+        result.status = self._build_status()
+        for worker in self._workers:
+            result.workers.append(worker.collect_results())
+            result.vectors.append(worker.session.flat_model.read_values())
+            result.wire_up.append(worker.uplink.bytes_sent)
+            result.wire_down.append(worker.downlink.bytes_sent)
         if replica is not None and self._server.handler.aggregator is not None:
             assert self._server.layout is not None
             result.tuner = self._server.handler.aggregator.tuner
@@ -383,5 +366,5 @@ def execute(plan: SimulationPlan, args: Namespace) -> dict[str, Any]:
     finally:
         recorder.flush()
     summary = summarize(plan, result)
-    recorder.finish(plan, result, summary)
+    recorder.finish(result, summary)
     return summary

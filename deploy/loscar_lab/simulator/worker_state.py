@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from loscar._runner.trainer import Trainer
-from loscar._torch.flat_model import FlatModel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_netem.link_model import OneWayLinkModel
@@ -53,7 +53,6 @@ class SimulatedWorker:
     downlink: OrderedChannel
     session: SimulatedSync
     trainer: Trainer
-    flat_model: FlatModel
     processor: Processor
     peer: int | None = None
     outbox_empty_s: float | None = None
@@ -65,3 +64,20 @@ class SimulatedWorker:
     def is_running(self) -> bool:
         """Whether the worker is alive and has not finished the run."""
         return self.alive and not self.session.finished
+
+    def collect_results(self) -> dict[str, Any]:
+        """Return the worker's final metrics, in the format of a real worker's file in the run directory."""
+        session = self.session
+        return {
+            "name": f"w{self.index}",
+            "slot": self.index,
+            "finished": session.finished,
+            "steps": session.stats.steps,
+            "run_seconds": session.stats.elapsed_s if self.alive else self.died_s,
+            "idle_fraction": session.stats.idle_fraction,
+            "step_seconds_median": self.step_s,
+            "bytes_up": session.engine.builder.bytes_up,
+            "bytes_down": session.engine.bytes_down,
+            "contributions": session.count_contributions(),
+            "reconnects": 0,
+        }
