@@ -16,7 +16,7 @@ def test_rejections_are_counted_by_peer_and_kind() -> None:
     assert table.record("10.0.0.2", "w0", MalformedMessageError("four"), 4.0)
     assert table.record("10.0.0.1", "w1", MalformedMessageError("five"), 5.0)
     assert not table.record("10.0.0.1", "w0", MalformedMessageError("six"), 6.0)
-    entries = [(r.address, r.name, r.kind, r.count, r.detail, r.last_rejected_s) for r in table.entries()]
+    entries = [(r.address, r.name, r.kind, r.count, r.detail, 10.0 - r.ago_s) for r in table.status(10.0)]
     assert entries == [
         ("10.0.0.1", "w0", "MalformedMessageError", 3, "six", 6.0),
         ("10.0.0.1", "w1", "MalformedMessageError", 1, "five", 5.0),
@@ -41,9 +41,9 @@ def test_table_is_bounded_under_flood_of_names_and_addresses() -> None:
     after, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert after - before < 2 * MAX_ENTRIES * (MAX_NAME_LENGTH + MAX_DETAIL_LENGTH + 400)
-    assert len(table.entries()) == MAX_ENTRIES + 2
+    assert len(table.status(10_000.0)) == MAX_ENTRIES + 2
     assert table.count_by_kind() == {"MalformedMessageError": 5000, "RejectedError": 5000}
-    latest, *_, others, _ = table.entries()
+    latest, *_, others, _ = table.status(10_000.0)
     assert latest.name.startswith("99999999")
     assert (others.address, others.name) == ("", "")
 
@@ -51,5 +51,5 @@ def test_table_is_bounded_under_flood_of_names_and_addresses() -> None:
 def test_control_characters_are_replaced() -> None:
     table = RejectionTable()
     table.record("10.0.0.1", "w\x1b[2J", MalformedMessageError("a\nb\x07"), 0.0)
-    [entry] = table.entries()
+    [entry] = table.status(10_000.0)
     assert (entry.name, entry.detail) == ("w?[2J", "a?b?")
