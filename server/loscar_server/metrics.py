@@ -20,7 +20,7 @@ from prometheus_client import Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from loscar_core import errors
+from loscar_core.errors import LoscarError, all_errors
 from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.round_plan import RoundKind
@@ -36,25 +36,7 @@ ROUND_SECONDS_BUCKETS = (
 )
 ROUND_KIND_LABELS = [kind.name.lower() for kind in RoundKind if kind is not RoundKind.END and not kind.is_async]
 MEMBER_STATES = [state for state in MemberState if state is not MemberState.GONE]
-_ERRORS: tuple[type[errors.LoscarError], ...] = (
-    errors.LoscarError,
-    errors.ConfigError,
-    errors.AuthenticationError,
-    errors.ProtocolError,
-    errors.VersionMismatchError,
-    errors.RunMismatchError,
-    errors.ModelMismatchError,
-    errors.RoundMismatchError,
-    errors.SelectionMismatchError,
-    errors.MalformedMessageError,
-    errors.DivergedError,
-    errors.NonFiniteError,
-    errors.RejectedError,
-    errors.SupersededError,
-    errors.ServerLostError,
-)
-ERROR_LABELS = [error.__name__ for error in _ERRORS]
-"""Error classes that label rejections; `LoscarError` stands for all other classes."""
+ERROR_LABELS = [error.__name__ for error in all_errors()]
 
 METRIC_NAME_OVERRIDES = {
     "elapsed_s": "run_seconds",
@@ -201,12 +183,7 @@ def _departure_and_rejection_metrics(status: RunStatus) -> Iterator[Metric]:
     )
     counts = dict.fromkeys(ERROR_LABELS, 0)
     for name, count in status.rejection_counts.items():
-        counts[error_label(name)] += count
+        counts[name if name in counts else LoscarError.__name__] += count
     for name, count in counts.items():
         rejections.add_metric([name], count)
     yield rejections
-
-
-def error_label(name: str) -> str:
-    """Return the label for the name of an error class. Classes without a label count as `LoscarError`."""
-    return name if name in ERROR_LABELS else errors.LoscarError.__name__
