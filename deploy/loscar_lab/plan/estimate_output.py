@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-import re
 import shlex
-import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -19,9 +17,6 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.units import format_bytes, format_duration, format_rate
 from loscar_lab.plan.run_estimator import DAY_S, RunEstimate
 from loscar_lab.speedup import describe_expected
-
-_MAX_COMMAND_WIDTH = 110
-"""Maximum line length of a printed command, unless the terminal is narrower."""
 
 
 def round_timeout_s(plan: RunEstimate) -> float | None:
@@ -96,31 +91,16 @@ def plan_to_json(plan: RunEstimate, emulation: Sequence[str]) -> dict[str, Any]:
 def print_plan(plan: RunEstimate, emulation: Sequence[str], console: Console) -> None:
     """Print the run's predicted settings and costs as a table, followed by the commands that start it."""
     console.print(_table(plan))
-
-    width = min(_MAX_COMMAND_WIDTH, console.width - len("     \\"))
-
-    def print_text(text: str) -> None:
-        console.print(text, highlight=False, markup=False, soft_wrap=True)
-
     if round_timeout_s(plan) is not None:
-        remark = "--round-timeout is set because the default would close rounds while workers are still sending."
-        print_text("\n" + textwrap.fill(remark, width))
-    lines = build_commands(plan, emulation)
-    print_text(f"\nTo try it on one machine:\n\n{_wrap_command(lines['try'], width)}")
-    print_text(f"\nTo start it on the first machine:\n\n{_wrap_command(lines['launch'], width)}")
-    print_text(f"\nOn each other machine, with the join URL that this prints:\n\n{_wrap_command(lines['join'], width)}")
-
-
-def _wrap_command(line: str, width: int) -> str:
-    """Break a command into lines at its options, with backslashes."""
-    lines, current = [], ""
-    for argument in re.split(r" (?=--)", line):
-        if current and len(current) + len(argument) >= width:
-            lines.append(current)
-            current = "    " + argument
-        else:
-            current = f"{current} {argument}" if current else argument
-    return textwrap.indent(" \\\n".join([*lines, current]), "    ")
+        console.print("\n--round-timeout is set because the default would close rounds while workers are sending.")
+    commands = build_commands(plan, emulation)
+    for purpose, name in (
+        ("To try it on one machine", "try"),
+        ("To start it on the first machine", "launch"),
+        ("On each other machine, with the join URL that this prints", "join"),
+    ):
+        # The terminal wraps a long command, so that it can still be copied as one line.
+        console.print(f"\n{purpose}:\n\n    {commands[name]}", highlight=False, markup=False, soft_wrap=True)
 
 
 def _table(plan: RunEstimate) -> Table:
