@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any
 
 from loscar_cli.monitor.display import make_console
 from loscar_core.units import format_duration, write_duration
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.runner import SAMPLE_INTERVAL_S, LoadTest
+from loscar_lab.loadtest.runner import LoadTest
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.rpc.auth import ClientSecurity
 
@@ -30,32 +29,13 @@ async def run_load_tests(
     console, results = make_console(sys.stderr), []
     for plan in plans:
         test = LoadTest(plan, security, limit_s)
-        with _show_progress(test) if console.is_terminal else contextlib.nullcontext():
+        with console.status(test) if console.is_terminal else contextlib.nullcontext():
             results.append(await test.run())
         if len(plans) > 1:
             console.print(f"{plan.workers:>4} workers: {_format_round_times(results[-1])}", highlight=False)
         if results[-1]["round_ms"]["p50"] > 1e3 * limit_s:
             break
     return results
-
-
-@contextlib.contextmanager
-def _show_progress(test: LoadTest) -> Iterator[None]:
-    """Show a spinner with the number of measured rounds while the block runs."""
-
-    async def show() -> None:
-        while True:
-            status.update(
-                f"{test.options.workers} workers: {test.window.rounds} of {test.options.rounds} rounds measured"
-            )
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
-
-    with make_console(sys.stderr).status("") as status:
-        task = asyncio.create_task(show())
-        try:
-            yield
-        finally:
-            task.cancel()
 
 
 def _format_round_times(result: dict[str, Any]) -> str:

@@ -180,6 +180,10 @@ class LoadTest:
         self._server: psutil.Process | None = None
         self._workers: list[SyntheticWorker] = []
 
+    def __rich__(self) -> str:
+        """Describe the progress. A spinner of rich calls this whenever it is drawn."""
+        return f"{self.options.workers} workers: {self.window.rounds} of {self.options.rounds} rounds measured"
+
     def record_round(self, worker: SyntheticWorker, round_: int, seconds: float) -> None:
         """Record the time from the opening of a round to its commit, as one worker saw it."""
         self.window.on_commit(round_)
