@@ -8,7 +8,6 @@ inside `run`, so that `loscar --help` is fast and does not need PyTorch.
 from __future__ import annotations
 
 import os
-from argparse import Namespace
 from typing import NamedTuple
 
 
@@ -173,10 +172,3 @@ UNIX_COMMANDS = frozenset({"launch", "server", "run", "loadtest", "link"})
 def silence_grpc_log(verbosity: str = "NONE") -> None:
     """Limit gRPC's log, which repeats an error for every connection attempt. Call this before importing grpc."""
     os.environ.setdefault("GRPC_VERBOSITY", verbosity)
-
-
-def download_task_data(args: Namespace) -> None:
-    """Download the data of the task selected by `--task` into `--data-dir`, unless it is already there."""
-    from loscar.tasks import download_task
-
-    download_task(args.task, args.data_dir)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar_cli import log_format, options
-from loscar_cli.commands import download_task_data, silence_grpc_log
+from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream
@@ -58,13 +58,14 @@ def run(args: Namespace) -> int:
         from loscar._join import default_name
         from loscar._runner.process import run_worker
         from loscar.session import Session
+        from loscar.tasks import download_task
         from loscar_cli.monitor.prometheus import open_metrics_endpoint
         from loscar_cli.run_dir.writer import RunDirectory
         from loscar_core.protocol.config import run_id_from_name
         from loscar_proto.formats.model_file import read_end_marker
 
     if args.download:
-        download_task_data(args)
+        download_task(args.task, args.data_dir)
     values = options.read_dataclass_options(WorkerOptions, args)
     values["name"] = values["name"] or default_name()
     # A worker that restarts after the run has finished must not write to the completed run directory.

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from loscar_cli import options
-from loscar_cli.commands import download_task_data
 from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
@@ -30,20 +29,33 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     with exit_on_interrupt():
-        from loscar_cli.launch.local import execute_run
-        from loscar_cli.monitor.trackers import check_trackers
-        from loscar_proto.system import event_loops  # noqa: F401 - Import it while Ctrl+C needs no cleanup.
-
         require_torch()
-        plan = read_run_plan(args)
-        check_trackers(args.report_to or ())
-        check_task(plan)
-    if args.download:
-        download_task_data(args)
-    summary = execute_run(plan)
+        from loscar_cli.launch.local import execute_run
+
+    summary = execute_run(prepare_run(args))
     if args.json:
         print_json(summary)
     return 0
+
+
+def prepare_run(args: Namespace) -> LocalRunConfig:
+    """Return the plan of a run, after checking everything that can fail before a process starts.
+
+    Raises:
+        LoscarError: If an option is invalid, a custom task cannot be loaded, or a download fails.
+    """
+    with exit_on_interrupt():
+        from loscar.tasks import download_task, load_task, task_names
+        from loscar_cli.monitor.trackers import check_trackers
+
+        plan = read_run_plan(args)
+        check_trackers(args.report_to or ())
+        worker = plan.workers[0]
+        if worker.task not in task_names():  # A built-in task can only lack data, which the workers report.
+            load_task(worker.task, worker.data_dir, batch_size=worker.batch_size, lr=worker.lr)
+    if args.download:
+        download_task(args.task, args.data_dir)
+    return plan
 
 
 def read_run_plan(args: Namespace) -> LocalRunConfig:
@@ -79,18 +91,3 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
     return LocalRunConfig(
         args, config, server, workers, links, options.read_target_loss(args), options.read_eval_every(args)
     )
-
-
-def check_task(plan: LocalRunConfig) -> None:
-    """Load a custom task once, so that a broken task fails before any process starts.
-
-    Built-in tasks are not loaded here. They can only fail for missing data, which the workers report.
-
-    Raises:
-        LoscarError: If `loscar.tasks.load_task` cannot load the task.
-    """
-    from loscar.tasks import load_task, task_names
-
-    worker = plan.workers[0]
-    if worker.task not in task_names():
-        load_task(worker.task, worker.data_dir, batch_size=worker.batch_size, lr=worker.lr)

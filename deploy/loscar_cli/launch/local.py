@@ -38,6 +38,7 @@ from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.system import event_loops
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.signals import ShutdownSignalHandler
 
@@ -338,8 +339,6 @@ def execute_run(plan: LocalRunConfig) -> dict[str, Any]:
     Raises:
         LoscarError: If the run fails. The run directory contains the logs.
     """
-    from loscar_proto.system import event_loops
-
     args = plan.args
     run_dir = RunDirectory(args.output)
     run_dir.write_options(args)

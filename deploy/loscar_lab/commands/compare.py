@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from loscar_cli import options
-from loscar_cli.commands import download_task_data
-from loscar_cli.commands.run import check_task, read_run_plan
+from loscar_cli.commands.run import prepare_run
 from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.strict_json import print_json
@@ -95,14 +94,7 @@ def _train(label: str, args: Namespace, *, simulate: bool) -> RunResult:
     from loscar_lab.comparison import RunResult
     from loscar_lab.simulator.simulator import execute
 
-    if simulate:
-        train = partial(execute, simulation_plan(args), args)
-    else:
-        plan = read_run_plan(args)
-        check_task(plan)
-        if args.download:
-            download_task_data(args)
-        train = partial(execute_run, plan)
+    train = partial(execute, simulation_plan(args), args) if simulate else partial(execute_run, prepare_run(args))
     print(f"training on {label}", file=sys.stderr if args.json else sys.stdout, flush=True)
     summary = train()
     if summary["stopped"] == "interrupted":

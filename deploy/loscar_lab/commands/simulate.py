@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from loscar_cli import options
-from loscar_cli.commands import download_task_data
 from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
@@ -66,13 +65,13 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
 
     import torch
 
-    from loscar.tasks import load_task
+    from loscar.tasks import download_task, load_task
     from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 
     torch.set_num_threads(1)
     batch_sizes = machines.batch_sizes
     if args.download:
-        download_task_data(args)
+        download_task(args.task, args.data_dir)
     batch_size = None if batch_sizes is None else batch_sizes[0]
     task = load_task(args.task, args.data_dir, batch_size=batch_size, lr=worker_options["lr"])
     return SimulationPlan(
