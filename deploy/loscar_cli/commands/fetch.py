@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
+from functools import partial
 from pathlib import Path
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_package
+from loscar_cli.strict_json import print_json
+from loscar_core.errors import ConfigError, RunMismatchError
+from loscar_core.server.status import RunStatus
+from loscar_proto.system.atomic_files import check_writable, explain_write_error
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -24,12 +29,62 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
+    """Save the global model of the last committed round. Shards are concatenated, each as of its own last round.
+
+    Raises:
+        ConfigError: If `--output` is not writable or `--config-from` does not exist. This is checked first.
+        ModelUnavailableError: If the run has not started or is being recovered.
+        RunMismatchError: If the servers are not the shards of one run, in order.
+    """
     silence_grpc_log()
-    if args.config_from is not None:
-        require_package("transformers", "huggingface", "--config-from")
-    from loscar_cli.export.fetch import fetch
+    import numpy as np
+
+    from loscar_core.protocol.shard import Shard, concat_shard_layouts
+    from loscar_proto.formats.model_file import model_file_bytes, save_model
+    from loscar_proto.rpc.address import parse_servers
+    from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
     from loscar_proto.system import event_loops
 
-    return event_loops.run(
-        fetch(args.server, options.read_client_security(args), args.output, args.config_from, as_json=args.json)
-    )
+    async def fetch_shard(shard: Shard, address: str) -> tuple[RunStatus, FetchedModel]:
+        async with AdminClient(address, security) as client:
+            status = await client.status()
+            if (actual := status.config.get("shard")) != str(shard):
+                raise RunMismatchError(f"{address} is shard {actual} of its run, not {shard}")
+            return status, await client.fetch_model()
+
+    async def fetch_shards() -> list[tuple[RunStatus, FetchedModel]]:
+        return [await fetch_shard(Shard(i, len(shards)), address) for i, address in enumerate(shards)]
+
+    security = options.read_client_security(args)
+    shards = parse_servers(args.server)
+    output = args.output
+    save = save_model
+    if args.config_from is not None:
+        require_package("transformers", "huggingface", "--config-from")
+        from loscar_cli.export.huggingface import resolve_config_directory, save_pretrained
+
+        source = resolve_config_directory(args.config_from)
+        if output.exists() and output.samefile(source):
+            raise ConfigError(f"--output {output} is the --config-from directory: choose another one")
+        save = partial(save_pretrained, source)
+    check_writable("--output", output, is_directory=args.config_from is not None)
+    fetched = event_loops.run(fetch_shards())
+    status, first = fetched[0]
+    for (other, _), address in zip(fetched, shards, strict=True):
+        if other.run_id != status.run_id:
+            raise RunMismatchError(f"{address} serves run {other.run_name}, not {status.run_name}")
+    if args.config_from is None and status.phase == "finished":
+        save = partial(save_model, end_marker=status.end_marker)
+    layout = concat_shard_layouts([model.layout for _, model in fetched])
+    vector = first.vector if len(fetched) == 1 else np.concatenate([model.vector for _, model in fetched])
+    with explain_write_error(f"--output {output}"):
+        save(output, layout, vector, first.buffers)
+    size = model_file_bytes(layout)
+    if args.json:
+        result = {"file": str(output), "run_id": status.run_id, "phase": status.phase, "bytes": size}
+        print_json({**result, "term": first.position.term, "round": first.position.round})
+    else:
+        print(f"{output}: {size:,} bytes from round {first.position.round} of run {status.run_name} ({status.phase})")
+        if args.config_from is None and layout.has_unsaved_state:
+            print("the file lacks frozen tensors or extra state: load it with strict=False into a model that has them")
+    return 0
