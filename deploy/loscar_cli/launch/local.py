@@ -343,8 +343,7 @@ def execute_run(plan: LocalRunConfig) -> dict[str, Any]:
     run_dir = RunDirectory(args.output)
     run_dir.write_options(args)
     progress = StatusDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout))
-    trackers = open_trackers(args.report_to or (), run_dir.path, run_dir.path.resolve().name)
-    trackers.settings(load_options(run_dir.path))
+    trackers = open_trackers(args.report_to or (), run_dir.path, load_options(run_dir.path))
     run = LocalRun(plan, run_dir, progress, trackers)
 
     async def run_with_progress() -> dict[str, Any]:

@@ -12,7 +12,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
@@ -26,17 +26,6 @@ MIN_LOG_INTERVAL_FRACTION = 0.001
 """Records are at least this fraction of the run time apart, so that a month gives fewer than 9,000 of them."""
 
 
-class ExperimentTracker(Protocol):
-    def settings(self, values: Mapping[str, Any]) -> None:
-        """Record the run's settings. This is called once, before any scalars."""
-
-    def scalars(self, values: Mapping[str, float], round_: int) -> None:
-        """Record named scalars for round `round_`."""
-
-    def close(self) -> None:
-        """Flush buffered data and end the run in the tracker."""
-
-
 def check_trackers(names: Sequence[str]) -> None:
     """Raise ConfigError if a tracker is named twice, or its package (which has the same name) is not installed."""
     for name in names:
@@ -45,29 +34,25 @@ def check_trackers(names: Sequence[str]) -> None:
         require_package(name, name, f"{OPTION_FLAG} {name}")
 
 
-def open_trackers(names: Sequence[str], directory: Path, run: str) -> ExperimentTrackerGroup:
-    """Open the named trackers, which `check_trackers` has validated.
-
-    Args:
-        names: "tensorboard", "wandb", both or neither.
-        directory: Directory for the trackers' files. It is created if necessary.
-        run: Name of the run in Weights & Biases.
+def open_trackers(names: Sequence[str], directory: Path, settings: Mapping[str, Any]) -> ExperimentTrackerGroup:
+    """Open the trackers that `check_trackers` has validated, for the run in `directory`, and send them its settings.
 
     Raises:
         ConfigError: If the directory cannot be written, or Weights & Biases cannot start (without a login, say).
     """
-    opened: dict[str, ExperimentTracker] = {}
+    opened: dict[str, TensorBoard | WeightsAndBiases] = {}
     with explain_write_error(f"{OPTION_FLAG}: {directory}", ConfigError):
         for name in names:
-            directory.mkdir(parents=True, exist_ok=True)
-            opened[name] = TensorBoard(directory) if name == "tensorboard" else WeightsAndBiases(directory, run)
-    return ExperimentTrackerGroup(opened)
+            opened[name] = TensorBoard(directory) if name == "tensorboard" else WeightsAndBiases(directory)
+    group = ExperimentTrackerGroup(opened)
+    group.settings(settings)
+    return group
 
 
 class ExperimentTrackerGroup:
     """Sends a run's status, evaluations and result to several trackers, dropping any tracker that raises an error."""
 
-    def __init__(self, trackers: Mapping[str, ExperimentTracker]) -> None:
+    def __init__(self, trackers: Mapping[str, TensorBoard | WeightsAndBiases]) -> None:
         self._trackers = dict(trackers)
         self._round = 0
         self._recorded_s = 0.0
@@ -99,7 +84,7 @@ class ExperimentTrackerGroup:
         scalars = {name: float(value) for name, value in values.items() if value is not None}
         self._call_all(lambda tracker: tracker.scalars(scalars, round_))
 
-    def _call_all(self, call: Callable[[ExperimentTracker], None]) -> None:
+    def _call_all(self, call: Callable[[TensorBoard | WeightsAndBiases], None]) -> None:
         for name, tracker in list(self._trackers.items()):
             try:
                 call(tracker)
@@ -157,7 +142,7 @@ class WeightsAndBiases:
     The WANDB_… environment variables configure it; WANDB_MODE=offline keeps the data on this machine.
     """
 
-    def __init__(self, directory: Path, run: str) -> None:
+    def __init__(self, directory: Path) -> None:
         import wandb
 
         id_file = directory / "wandb-id"  # Lets a restarted process continue the same run.
@@ -166,7 +151,7 @@ class WeightsAndBiases:
         try:
             self._run = wandb.init(
                 project=os.environ.get("WANDB_PROJECT") or "loscar",
-                name=os.environ.get("WANDB_NAME") or run,
+                name=os.environ.get("WANDB_NAME") or directory.resolve().name,
                 dir=str(directory),
                 id=id_file.read_text(encoding="utf-8"),
                 resume="allow",

@@ -42,8 +42,7 @@ class ServerRunWriter:
         if self._run_dir.metrics.exists():  # A crash may have left an incomplete last line.
             os.truncate(self._run_dir.metrics, self._run_dir.metrics.read_bytes().rfind(b"\n") + 1)
         self._best_effort = BestEffortWrites(str(self._run_dir.metrics))
-        self._trackers = open_trackers(args.report_to or (), self._run_dir.path, self._run_dir.path.resolve().name)
-        self._trackers.settings(load_options(self._run_dir.path))
+        self._trackers = open_trackers(args.report_to or (), self._run_dir.path, load_options(self._run_dir.path))
         self._service: ParameterService | None = None
         self._last_status = RunStatus()
         self._task: asyncio.Task[None] | None = None
