@@ -147,14 +147,6 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
             return _encode_by_reflection(pb.ServerMessage, message)
 
 
-def decode_server_message(data: bytes) -> m.ServerMessage:
-    """Parse a serialized `ServerMessage`. Raises `MalformedMessageError` if it is invalid or is a batch."""
-    first, *others = decode_server_messages(data)
-    if others:
-        raise MalformedMessageError(f"expected one message, got a batch of {1 + len(others)}")
-    return first
-
-
 def decode_server_messages(data: bytes) -> list[m.ServerMessage]:
     """Parse a serialized `ServerMessage` and those batched with it. Raises `MalformedMessageError` if invalid."""
     with _reporting_malformed_input():

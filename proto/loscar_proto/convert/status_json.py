@@ -2,23 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
-from typing import Any
-
 import msgspec
 
 from loscar_core.errors import MalformedMessageError
-from loscar_core.server import status
 from loscar_core.server.status import RunStatus
-
-_STATUS_TYPES = (
-    RunStatus,
-    status.MemberStatus,
-    status.ShareStatus,
-    status.DepartureStatus,
-    status.RejectionStatus,
-    status.AllReduceStatus,
-)
 
 
 def to_json(run_status: RunStatus) -> str:
@@ -36,14 +23,3 @@ def from_json(text: str | bytes) -> RunStatus:
         return msgspec.json.decode(text, type=RunStatus)
     except msgspec.DecodeError as error:
         raise MalformedMessageError(f"invalid status JSON: {error}") from None
-
-
-def build_json_schema() -> dict[str, Any]:
-    """Return the JSON Schema (draft 2020-12) of the output of `to_json`."""
-    schema = msgspec.json.schema(RunStatus)
-    for status_type in _STATUS_TYPES:
-        definition = schema["$defs"][status_type.__name__]
-        definition["required"] = list(definition["properties"])
-        for field in fields(status_type):
-            definition["properties"][field.name]["description"] = field.metadata["text"]
-    return schema

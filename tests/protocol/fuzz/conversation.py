@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 
 import numpy as np
+from single_message import decode_server_message
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, LoscarError, NonFiniteError
@@ -28,7 +29,6 @@ from loscar_core.worker import effects as we
 from loscar_core.worker.checkpoint import export_worker
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import (
-    decode_server_message,
     decode_worker_message,
     encode_server_message,
     encode_worker_message,

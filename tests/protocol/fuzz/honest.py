@@ -6,11 +6,11 @@ import struct
 
 import numpy as np
 from conversation import DISCONNECT, DRAINED, MESSAGE, RECORDED_PEER, RUN_ID, SERVERS, STOP, TICK, ServerTarget
+from single_message import decode_server_message
 
 from loscar_core.protocol.messages import ServerMessage, WorkerReport
 from loscar_core.worker import effects as we
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto.convert.messages import decode_server_message
 from loscar_proto.convert.messages import encode_worker_message as encode
 
 

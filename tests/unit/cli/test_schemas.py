@@ -15,12 +15,13 @@ import pytest
 from jsonschema import Draft202012Validator
 from paths import HARNESS, ROOT
 from processes import Processes, descendants, wait_until
+from status_schema import build_json_schema
 
 from loscar_cli.main import main
 from loscar_cli.options import DefaultOptionValue
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import MalformedMessageError
-from loscar_proto.convert.status_json import build_json_schema, from_json
+from loscar_proto.convert.status_json import from_json
 
 PAGE = ROOT / "docs" / "reference" / "output-files.md"
 TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "2ms", "--seed", "4"]

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from single_message import decode_server_message
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.data.micro_batches import (
@@ -48,7 +49,6 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import config_from_pb, config_to_pb
 from loscar_proto.convert.messages import (
     batch_server_messages,
-    decode_server_message,
     decode_server_messages,
     decode_worker_message,
     encode_server_message,
