@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Iterator
-from concurrent.futures import Future
 from dataclasses import fields
 from importlib import metadata
 
@@ -102,19 +101,13 @@ class ServerMetrics(Collector):
         """
         if self._loop is None:
             return self._families()
-        result: Future[list[Metric]] = Future()
 
-        def collect_on_loop() -> None:
-            try:
-                result.set_result(self._families())
-            except Exception as error:
-                result.set_exception(error)
+        async def collect_on_loop() -> list[Metric]:
+            return self._families()
 
-        try:
-            self._loop.call_soon_threadsafe(collect_on_loop)
-        except RuntimeError:  # The event loop is closed, so the process is exiting.
+        if self._loop.is_closed():  # The process is exiting.
             return []
-        return result.result(SCRAPE_TIMEOUT_S)
+        return asyncio.run_coroutine_threadsafe(collect_on_loop(), self._loop).result(SCRAPE_TIMEOUT_S)
 
     def _families(self) -> list[Metric]:
         counted = (self._rounds, self._round_seconds, self._contributions)
