@@ -15,14 +15,13 @@ from pathlib import Path
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from safetensors.numpy import load_file
 from torch import nn
 from typing_extensions import Self
 
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import Task
 from loscar_cli.run_dir.saved_model import load_model
-from loscar_core.errors import ConfigError, DataMissingError
+from loscar_core.errors import DataMissingError
 
 DEFAULT_LOSS_GROWTH_FACTOR = 2.0
 MAX_LINE_SEARCH_DOUBLINGS = 40
@@ -83,14 +82,11 @@ class LossLandscape:
                 "write it with `loscar simulate --keep-models`"
             )
         model = task.make_model(0)
-        names = [spec.name for spec in FlatModel(model).layout.parameters]
-        load_model(path, model)
         points = []
         for worker in workers:
-            tensors = load_file(worker)
-            if any(name not in tensors for name in names):
-                raise ConfigError(f"{worker} is not a model of this task")
-            points.append(np.concatenate([tensors[name].reshape(-1) for name in names]).astype(np.float32))
+            load_model(worker, model)
+            points.append(FlatModel(model).read_parameters())
+        load_model(path, model)
         return cls(task, model, points)
 
     @torch.no_grad()

@@ -147,8 +147,4 @@ def format_private_address_note(join_url: str) -> str | None:
 def format_invite_help(issuer: JoinUrlIssuer, *, first: bool = False) -> str:
     """Return a line that points to `loscar invite`. Set `first` if no join URL has been printed yet."""
     purpose = "To get the join URL for other machines" if first else "To create or revoke join URLs"
-    return f"{purpose}: {_invite_command(issuer)}"
-
-
-def _invite_command(issuer: JoinUrlIssuer) -> str:
-    return shlex.join(["loscar", "invite", str(issuer.identity_path.parent.resolve())])
+    return f"{purpose}: loscar invite {shlex.quote(str(issuer.identity_path.parent.resolve()))}"

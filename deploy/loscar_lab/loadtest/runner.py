@@ -116,24 +116,20 @@ class SyntheticWorker:
 
     def _deliver(self, effects: Sequence[WorkerEffect]) -> None:
         for effect in effects:
-            self._on_effect(effect)
-
-    def _on_effect(self, effect: WorkerEffect) -> None:
-        match effect:
-            case RoundOpened():
-                self._open_round = effect.plan.round
-                self._opened_s = time.perf_counter()
-                if not effect.contributed:
-                    self._pending_contribution = asyncio.get_running_loop().call_soon(self._contribute, effect)
-            case AggregateUpdate(new_replica=aggregate) if aggregate.any():
-                raise WorkerFailedError("another worker trains in this run: a load test needs its own run")
-            case AggregateUpdate(plan=plan):
-                if plan.round == self._open_round:
+            match effect:
+                case RoundOpened():
+                    self._open_round = effect.plan.round
+                    self._opened_s = time.perf_counter()
+                    if not effect.contributed:
+                        self._pending_contribution = asyncio.get_running_loop().call_soon(self._contribute, effect)
+                case AggregateUpdate(new_replica=aggregate) if aggregate.any():
+                    raise WorkerFailedError("another worker trains in this run: a load test needs its own run")
+                case AggregateUpdate(plan=plan) if plan.round == self._open_round:
                     self._test.record_round(self, plan.round, time.perf_counter() - self._opened_s)
-            case RunEnded():
-                self._test.done_event.set()
-            case _:
-                pass
+                case RunEnded():
+                    self._test.done_event.set()
+                case _:
+                    pass
 
     def _contribute(self, opened: RoundOpened) -> None:
         assert self._connection is not None

@@ -76,7 +76,7 @@ def test_missing_and_foreign_models_are_rejected(tmp_path: Path) -> None:
         LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [])
     assert "--keep-models" in missing.value.hint
     save_file({"y": np.zeros(3, np.float32)}, tmp_path / "other.safetensors")
-    with pytest.raises(ConfigError, match="not a model of this task"):
+    with pytest.raises(ConfigError, match="which this task's model does not have"):
         LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [tmp_path / "other.safetensors"])
 
 
