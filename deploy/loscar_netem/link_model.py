@@ -6,6 +6,7 @@ import math
 import random
 from collections.abc import Sequence
 
+from loscar_core.data.sample_ranges import merge_ranges
 from loscar_netem.link_spec import OneWayLinkSpec
 
 Window = tuple[float, float]
@@ -21,12 +22,12 @@ class OneWayLinkModel:
     def __init__(self, spec: OneWayLinkSpec, outages: Sequence[Window], rng: random.Random) -> None:
         self.spec = spec
         self._rng = rng
-        self._outages = _merge_windows(outages)
+        self._outages = merge_ranges(outages)
         self._free_at_s = -math.inf
 
     def set_outages(self, outages: Sequence[Window]) -> None:
         """Replace the outages. Bytes that are already in flight keep their arrival times."""
-        self._outages = _merge_windows(outages)
+        self._outages = merge_ranges(outages)
 
     def compute_arrival_time(self, now_s: float, num_bytes: int) -> float:
         """Queue `num_bytes` that are sent at `now_s`, and return the time at which the last byte arrives.
@@ -55,13 +56,3 @@ class OneWayLinkModel:
             if outage_end_s > start_s:
                 end_s += outage_end_s - max(outage_begin_s, start_s)
         return end_s
-
-
-def _merge_windows(outages: Sequence[Window]) -> list[Window]:
-    merged: list[Window] = []
-    for begin_s, end_s in sorted(outages):
-        if merged and begin_s <= merged[-1][1]:
-            merged[-1] = (merged[-1][0], max(end_s, merged[-1][1]))
-        else:
-            merged.append((begin_s, end_s))
-    return merged

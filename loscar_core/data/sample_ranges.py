@@ -10,10 +10,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import TypeVar
 
 import numpy as np
 
 from loscar_core.selection.permutation import derive_key, permute
+
+Bound = TypeVar("Bound", int, float)
 
 SampleRange = tuple[int, int]
 """A half-open range [start, stop) of sample numbers."""
@@ -64,9 +67,9 @@ def total_length(ranges: Iterable[SampleRange]) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-def merge_ranges(ranges: Iterable[SampleRange]) -> list[SampleRange]:
+def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bound]]:
     """Return the union of `ranges` as sorted ranges that neither overlap nor touch."""
-    merged: list[SampleRange] = []
+    merged: list[tuple[Bound, Bound]] = []
     for start, stop in sorted(ranges):
         if merged and start <= merged[-1][1]:
             merged[-1] = merged[-1][0], max(stop, merged[-1][1])
