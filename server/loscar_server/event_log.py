@@ -25,7 +25,6 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -52,12 +51,9 @@ class EventLog:
         ConfigError: The file cannot be opened for writing.
     """
 
-    def __init__(
-        self, path: Path, clock: Callable[[], float] = time.time, max_bytes: int = MAX_EVENT_LOG_BYTES
-    ) -> None:
+    def __init__(self, path: Path, max_bytes: int = MAX_EVENT_LOG_BYTES) -> None:
         self._max_bytes = max_bytes
         self._path = path
-        self._clock = clock
         with explain_write_error(f"--event-log {path}", ConfigError):
             self._file = open_to_append(path)
         self._best_effort = BestEffortWrites(f"--event-log {path}")
@@ -76,7 +72,7 @@ class EventLog:
         """Append one event. If the write fails, the event is dropped and the server continues."""
         if self._file.closed:
             return
-        line = {"event": event, "time": round(self._clock(), 3), "term": term, **values}
+        line = {"event": event, "time": round(time.time(), 3), "term": term, **values}
         with self._best_effort:
             append_lines(self._file, json.dumps(line, separators=(",", ":")) + "\n")
             if os.fstat(self._file.fileno()).st_size > self._max_bytes:
