@@ -52,6 +52,7 @@ def main() -> int:
     options.add_dataclass_options(parser, WorkerOptions)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--exit-with-parent", action="store_true")
+    parser.add_argument("--config", type=Path)
     log_format.configure("info", log_format.default_format())
     try:
         args = parser.parse_args([*options.to_arguments(options.read_config_file(sys.argv[1:])), *sys.argv[1:]])
