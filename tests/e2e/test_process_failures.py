@@ -133,7 +133,7 @@ def test_run_exits_with_the_code_of_its_failed_worker(processes: Processes, tmp_
 @pytest.mark.slow
 def test_second_ctrl_c_forces_a_run_to_exit(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "1", "--duration", "10m")
-    run.wait_for_output(" round ")
+    run.wait_for_output("the run is running")
     children = wait_for_children(run, 2)
     run.signal(signal.SIGINT)
     run.wait_for_output("stopping the run after this round; interrupt again to stop immediately")
@@ -172,7 +172,7 @@ def test_signal_during_the_final_evaluation_does_not_change_the_result(processes
 @pytest.mark.slow
 def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--eval-every", "5")
-    run.wait_for_output(" round ")
+    run.wait_for_output("the run is running")
     children = wait_for_children(run, 4)
     next(c for c in children if "join" in c.cmdline()).kill()
     run.wait_for_output("was killed by signal 9: ")
