@@ -284,16 +284,6 @@ class LinkProxyGroup:
             LinkProxy(target_host, target_port, spec, seed=seed * 1_000_003 + index) for index, spec in enumerate(specs)
         )
 
-    @property
-    def bytes_up(self) -> list[int]:
-        """Bytes delivered to the target so far, per link."""
-        return [link.up.forwarded_bytes for link in self.links]
-
-    @property
-    def bytes_down(self) -> list[int]:
-        """Bytes delivered to the worker so far, per link."""
-        return [link.down.forwarded_bytes for link in self.links]
-
     async def start(self) -> list[int]:
         """Start all links on free ports of 127.0.0.1, and return the ports in order."""
         return [await link.start() for link in self.links]

@@ -22,7 +22,6 @@ from loscar_core.errors import (
     ServerLostError,
 )
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
@@ -142,10 +141,6 @@ class ServerProcess:
         )
         if start.saved is not None and start.saved.finish_reason:
             self._report_ignored_options()
-
-    @property
-    def _saved_position(self) -> Position | None:
-        return None if self._saver is None else self._saver.saved_position
 
     def _handle_effect(self, effect: fx.ServerEffect) -> None:
         line = format_effect(effect)
@@ -267,7 +262,7 @@ class ServerProcess:
         replica = self.service.machine.replica
         if self._saver is None or replica is None:
             return
-        if replica.position not in (self._saved_position, self._resumed_position):
+        if replica.position not in (self._saver.saved_position, self._resumed_position):
             raise ResourceError(
                 f"{what} of run {self.service.machine.run_name} is not in {self._options.checkpoint_dir}: "
                 "only its workers may have it"
@@ -284,7 +279,8 @@ class ServerProcess:
             change = "" if self._options.run_name else f" with --run-name {name}"
         else:
             change = "" if self._options.resume is True else " with a plain --resume"
-        state = "which is saved" if replica.position == self._saved_position else "which the workers hold"
+        is_saved = self._saver is not None and replica.position == self._saver.saved_position
+        state = "which is saved" if is_saved else "which the workers hold"
         text = "paused run %s at round %d, %s; to continue, repeat the command%s"
         log.info(text, name, replica.position.round, state, change)
 

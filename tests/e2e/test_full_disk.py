@@ -79,7 +79,7 @@ def status(directory: Path) -> None:
 
 
 def evaluation(directory: Path) -> None:
-    RunDirectory(directory, resume=True).append_evaluation({"values": np.random.rand(50).tolist()})
+    RunDirectory(directory, resume=True).append_metrics(RunStatus(elapsed_s=np.random.rand()))
 
 
 @pytest.mark.parametrize(

@@ -69,10 +69,6 @@ class LocalRunConfig:
     target_loss: float | None
     eval_every: int
 
-    @property
-    def worker_names(self) -> list[str]:
-        return [f"w{i}" for i in range(len(self.workers))]
-
 
 class LocalRun:
     """Starts, monitors and stops the server, worker and evaluator processes of one run."""
@@ -123,10 +119,13 @@ class LocalRun:
             self._raise_if_forced()
             assert self._last_status is not None
             plan = self._plan
-            summary = summarize_directory(plan.config, self._last_status, plan.worker_names, self._run_dir)
+            summary = summarize_directory(
+                plan.config, self._last_status, [w.name for w in self._workers], self._run_dir
+            )
             summary.update(task=plan.args.task, target_loss=plan.target_loss, seconds_to_target=self._seconds_to_target)
             if self._links is not None:
-                summary.update(bytes_wire_up=self._links.bytes_up, bytes_wire_down=self._links.bytes_down)
+                summary["bytes_wire_up"] = [link.up.forwarded_bytes for link in self._links.links]
+                summary["bytes_wire_down"] = [link.down.forwarded_bytes for link in self._links.links]
             return summary
         except ConnectError as error:
             raise await self._diagnose_connect_error(error) from None
@@ -193,10 +192,12 @@ class LocalRun:
 
     async def _start_workers(self, targets: list[str]) -> None:
         run_dir = self._run_dir
-        for name, options, target in zip(self._plan.worker_names, self._plan.workers, targets, strict=True):
+        for options, target in zip(self._plan.workers, targets, strict=True):
             worker_options = replace(options, servers=target)
             settings = {**to_settings(worker_options), "task": options.task, "output": str(run_dir.path)}
-            self._workers.append(await self._children.start("loscar_cli join", settings, run_dir.log(name)))
+            self._workers.append(
+                await self._children.start("loscar_cli join", settings, run_dir.log(str(options.name)))
+            )
 
     async def _start_evaluator(self, address: str) -> None:
         if self._plan.eval_every:

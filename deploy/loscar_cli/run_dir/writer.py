@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from argparse import Namespace
 from pathlib import Path
@@ -94,10 +93,6 @@ class RunDirectory:
         }
         with explain_write_error(self.config):
             write_atomic(self.config, tomli_w.dumps(settings), is_shared=True)
-
-    def append_evaluation(self, line: dict[str, Any]) -> None:
-        with explain_write_error(self.evaluations):
-            append_to_series(self.evaluations, json.dumps(line) + "\n", "elapsed_s")
 
     def write_summary(self, summary: dict[str, Any]) -> None:
         with explain_write_error(self.summary):

@@ -43,8 +43,9 @@ class Recorder:
             self._write(name)
 
     def record_evaluation(self, evaluation: SimulatedEvaluation) -> None:
-        line = {"round": evaluation.round, "elapsed_s": evaluation.time, "steps": evaluation.steps}
-        self.run_dir.append_evaluation({**line, "loss": evaluation.loss, "accuracy": evaluation.accuracy})
+        line: dict[str, Any] = {"round": evaluation.round, "elapsed_s": evaluation.time, "steps": evaluation.steps}
+        line |= {"loss": evaluation.loss, "accuracy": evaluation.accuracy}
+        append_to_series(self.run_dir.evaluations, json.dumps(line) + "\n", "elapsed_s")
 
     def finish(self, result: SimulationResult, summary: dict[str, Any]) -> None:
         """Write each worker's result, the models and the summary."""

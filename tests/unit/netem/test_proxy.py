@@ -638,7 +638,11 @@ def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
             trips = await asyncio.gather(*(delays_s(link.address[1], 12) for link in farm.links))
             for trip, spec in zip(trips, specs, strict=True):
                 assert trip[2] == pytest.approx(spec.rtt_s, abs=0.006)
-            assert farm.bytes_up == farm.bytes_down == [120, 120, 120]
+            assert (
+                [link.up.forwarded_bytes for link in farm.links]
+                == [link.down.forwarded_bytes for link in farm.links]
+                == [120, 120, 120]
+            )
             with pytest.raises(RuntimeError):
                 await farm.links[0].start()
 
