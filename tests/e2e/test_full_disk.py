@@ -78,19 +78,15 @@ def status(directory: Path) -> None:
     RunDirectory(directory, resume=True).append_metrics(RunStatus(run_name="x" * 1000))
 
 
-def evaluation(directory: Path) -> None:
-    RunDirectory(directory, resume=True).append_metrics(RunStatus(elapsed_s=np.random.rand()))
-
-
 @pytest.mark.parametrize(
     "write",
-    [state, model, results, identity, summary, status, evaluation],
+    [state, model, results, identity, summary, status],
     ids=lambda w: w.__name__,
 )
 def test_failed_write_leaves_the_file_unchanged(write: Callable[[Path], None], tmp_path: Path) -> None:
     write(tmp_path)
     before = contents(tmp_path)
-    factor = 1.5 if write in (status, evaluation) else 0.5  # These two append to their files.
+    factor = 1.5 if write is status else 0.5  # This one appends to its file.
     with file_size_limit(int(factor * max(map(len, before.values())))), pytest.raises((OSError, LoscarError)):
         write(tmp_path)
     assert contents(tmp_path) == before
