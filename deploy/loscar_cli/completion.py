@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 from argparse import Action, ArgumentParser, Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -27,17 +28,9 @@ class PrintCompletion(Action):
         import shtab
 
         parser = self.const()
-        for action in _actions(parser):
+        (commands,) = (action for action in parser._actions if isinstance(action, argparse._SubParsersAction))
+        for action in chain.from_iterable(command._actions for command in commands.choices.values()):
             if action.type is Path:
-                action.complete = shtab.DIRECTORY if action.metavar == "DIR" else shtab.FILE  # type: ignore[attr-defined]
+                action.complete = shtab.DIRECTORY if action.metavar == "DIR" else shtab.FILE
         print(shtab.complete(parser, values))
         parser.exit(0)
-
-
-def _actions(parser: ArgumentParser) -> Iterator[Action]:
-    """Yield the actions of `parser` and, recursively, of its subcommands."""
-    for action in parser._actions:
-        yield action
-        if isinstance(action, argparse._SubParsersAction):
-            for command in action.choices.values():
-                yield from _actions(command)

@@ -189,13 +189,9 @@ class LoadTest:
             self.done_event.set()
 
     def _read_counters(self) -> LoadTestCounters:
-        return LoadTestCounters(time.perf_counter(), self.contributions, self._server_cpu_s(), time.process_time())
-
-    def _server_cpu_s(self) -> float:
-        if self._server is None:
-            return 0.0
-        times = self._server.cpu_times()
-        return times.user + times.system
+        times = None if self._server is None else self._server.cpu_times()
+        server_cpu_s = 0.0 if times is None else times.user + times.system
+        return LoadTestCounters(time.perf_counter(), self.contributions, server_cpu_s, time.process_time())
 
     async def run(self) -> dict[str, Any]:
         """Run the test, and return the result as `loscar loadtest --json` prints it.

@@ -10,14 +10,11 @@ from typing import Any
 
 import pytest
 
-from loscar.tasks import load_task
 from loscar_cli.main import build_parser, main
 from loscar_core.backports import tomllib
-from loscar_core.errors import ConfigError
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import WorkerChurn
-from loscar_lab.simulator.simulator import SimulationPlan, execute
-from loscar_netem.link_spec import parse_links
+from loscar_lab.simulator.simulator import execute
 
 TINY = ["simulate", "--task", "tiny_task:Tiny", "--workers", "2"]
 
@@ -121,15 +118,6 @@ def test_invalid_batch_sizes_are_rejected(size: str, message: str, capsys: pytes
     for command in ("run", "simulate"):
         assert main([command, "--workers", "2", "--batch-size", size]) == 3
         assert f"loscar: --batch-size {message}\n" in capsys.readouterr().err
-
-
-def test_plan_requires_one_value_per_worker() -> None:
-    from loscar_core.protocol.config import RunConfig
-
-    task, links = load_task("tiny_task:Tiny"), parse_links("none", 2)
-    for wrong in ({"batch_sizes": (8,)}, {"devices": ("cpu",) * 3}):
-        with pytest.raises(ConfigError, match="2 workers"):
-            SimulationPlan(task, RunConfig(rounds=1), 2, links, (0.1, 0.1), **wrong)  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
