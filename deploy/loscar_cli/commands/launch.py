@@ -78,6 +78,8 @@ def run(args: Namespace) -> int:
         raise ConfigError("--steps cannot be combined with --no-split-work: use --max-steps")
     if not args.no_split_work and args.max_steps is not None:
         raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
+    for cls in (ServerOptions, ServerLimits, StreamLimits, RunConfig):  # Reject bad values before creating any files.
+        options.read_dataclass_options(cls, args)
     require_torch()
     silence_grpc_log()
     os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.
@@ -95,10 +97,8 @@ def run(args: Namespace) -> int:
         may_discard &= isinstance(error, ConfigError)  # After other errors, the user needs the server's log.
         raise
     finally:
-        has_results = (
-            _has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir) or any(run_dir.glob("logs/worker-*"))
-        )
-        if may_discard and not has_results:
+        has_model = _has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir)
+        if may_discard and not has_model and not any(run_dir.glob("logs/worker-*")):
             history.discard(selected.name)
 
 
