@@ -127,7 +127,7 @@ BASE_ARGUMENTS = {
     "plan": ["--params", "1M", "--step-time", "1"],
     "compare": ["--task", "tiny_task:Tiny"],
     "server": [],
-    "launch": ["--listen", "127.0.0.1:0", "--", "true"],
+    "launch": [],
     "join": ["--task", "tiny_task:Tiny", UNUSED_ADDRESS],
     "loadtest": [],
     "invite": [],
@@ -148,7 +148,7 @@ def test_every_duration_and_size_option_uses_the_common_parser(run_failing: RunF
                 else "a number of bytes such as 20GB"
             )
             assert f"{option} must be {kind}, got 'soon'" in run_failing(
-                3, command, option, "soon", *BASE_ARGUMENTS[command]
+                3, command, *BASE_ARGUMENTS[command], option, "soon", *(["--", "true"] if command == "launch" else [])
             )
 
 

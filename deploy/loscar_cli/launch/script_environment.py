@@ -78,8 +78,11 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
 
     def watch() -> None:
         interval_s = MIN_POLL_INTERVAL_S
+        suspects: set[int] = set()
         while not stopped.wait(interval_s) and not has_joined():
-            if (pid := next(filter(_has_torch_without_hook, list_process_tree(command_pid)), None)) is not None:
+            # A process that is about to execute another program or to exit also lacks the hook, but only briefly.
+            previous, suspects = suspects, set(filter(_has_torch_without_hook, list_process_tree(command_pid)))
+            if (pid := min(previous & suspects, default=None)) is not None:
                 log.warning(
                     "process %d of the command has loaded PyTorch without LOSCAR, so it cannot join and would train "
                     "alone; %s",
