@@ -159,8 +159,9 @@ class Accountant:
         paces_s = {name: total.alone_s / amounts[name] for name, total in totals.items() if total.alone_s}
         if len(shares) < 2 or not paces_s or duration_s <= 0:
             return Gain(shares)
-        fastest = min(paces_s, key=paces_s.__getitem__)
-        alone_s = paces_s[fastest] * (all_work if trained_steps is None else trained_steps)
+        pace_s = min(paces_s.values())  # Of equal workers, the first is named, so that the name does not alternate.
+        fastest = next(name for name in paces_s if paces_s[name] <= (1 + MIN_SAVED_FRACTION) * pace_s)
+        alone_s = pace_s * (all_work if trained_steps is None else trained_steps)
         others = {name: amount for name, amount in amounts.items() if name != fastest}
         others_work = sum(others.values())
         for name, amount in others.items():

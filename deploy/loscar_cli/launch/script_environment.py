@@ -103,13 +103,8 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
 
 
 def _has_torch_without_hook(pid: int) -> bool:
-    def has_torch() -> bool:
-        return has_loaded_library(pid, "libtorch_python")
-
-    def has_hook() -> bool:
-        return any(path.endswith(HOOK_PATH_SUFFIX) for path in list_open_files(pid))
-
     try:
-        return has_torch() and not has_hook() and has_torch()  # The process may exit between two checks.
+        has_torch = has_loaded_library(pid, "libtorch_python")
+        return has_torch and not any(path.endswith(HOOK_PATH_SUFFIX) for path in list_open_files(pid))
     except OSError:
         return False
