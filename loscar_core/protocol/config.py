@@ -29,11 +29,6 @@ DEFAULT_DENSITY, DEFAULT_SYNC_INTERVAL_S = 0.05, 0.25
 """Values that replace `auto` when the other settings rule out auto-tuning."""
 
 
-def estimate_remaining_s(elapsed_s: float, progress: float | None) -> float | None:
-    """Extrapolate the seconds until the run ends from its completed fraction; None if that is unknown or 0."""
-    return elapsed_s * (1 - progress) / progress if progress else None
-
-
 def run_id_from_name(text: str) -> bytes:
     """Return the 16-byte run ID for a run name. A name of 32 hexadecimal digits is decoded; others are hashed."""
     if re.fullmatch(r"[0-9a-fA-F]{32}", text):

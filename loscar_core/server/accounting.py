@@ -36,11 +36,12 @@ MIN_JUDGED_FRACTION = 0.25
 
 
 class Share(NamedTuple):
-    """A worker's fraction of the work, the seconds that it saved, and whether that is more than noise."""
+    """A worker's fraction of the work, the seconds that it saved, whether that matters, and its time alone."""
 
     fraction: float
     saved_s: float | None = None
     helps: bool | None = None
+    alone_s: float | None = None
 
 
 class Gain(NamedTuple):
@@ -161,7 +162,8 @@ class Accountant:
             return Gain(shares)
         pace_s = min(paces_s.values())  # Of equal workers, the first is named, so that the name does not alternate.
         fastest = next(name for name in paces_s if paces_s[name] <= (1 + MIN_SAVED_FRACTION) * pace_s)
-        alone_s = pace_s * (all_work if trained_steps is None else trained_steps)
+        useful_work = all_work if trained_steps is None else trained_steps
+        alone_s = pace_s * useful_work
         others = {name: amount for name, amount in amounts.items() if name != fastest}
         others_work = sum(others.values())
         for name, amount in others.items():
@@ -171,5 +173,6 @@ class Accountant:
             is_new = worker.advanced_s - worker.joined_s < max(MIN_JUDGED_S, MIN_JUDGED_FRACTION * duration_s)
             replaces_fastest = worker.advanced_s > self.workers[fastest].advanced_s + RECENT_WORK_S
             is_decided = helps or is_final or not (is_new or replaces_fastest)
-            shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None)
+            own_alone_s = paces_s[name] * useful_work if name in paces_s else None
+            shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None, own_alone_s)
         return Gain(shares, fastest, alone_s)

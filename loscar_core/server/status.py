@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
 from loscar_core.options import iter_options
-from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, estimate_remaining_s
+from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase
@@ -138,6 +138,7 @@ class ShareStatus:
         "saved",
     )
     helps: bool | None = status_field(None, "Whether `saved_s` is at least 5% of `duration_s`; null if undecided.")
+    alone_s: float | None = status_field(None, "Seconds that it alone would need; null for the fastest or if unknown.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -312,7 +313,6 @@ def build_status(
     aggregator = machine.handler.aggregator
     replica = machine.replica
     open_round = machine.current_round
-    rounds = replica.position.round if replica else 0
     elapsed_s = machine.handler.elapsed_s(now)
     phase = phase or machine.phase.value
     finished = phase == ServerPhase.FINISHED.value
@@ -331,7 +331,7 @@ def build_status(
         step=machine.run_steps,
         total_steps=machine.total_steps,
         elapsed_s=elapsed_s,
-        round=rounds,
+        round=replica.position.round if replica else 0,
         term=machine.terms.current,
         epochs=next((dataset.epochs for dataset in machine.data_dispatcher.datasets.values()), 0.0),
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
@@ -382,11 +382,11 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
     eta_s = alone_eta_s = None
     if status.progress and not is_finished:
         rate = accountant.progress_rate.per_s
-        eta_s = (1 - status.progress) / rate if rate else estimate_remaining_s(status.elapsed_s, status.progress)
-        alone_eta_s = gain.alone_s and estimate_remaining_s(gain.alone_s, status.progress)
+        eta_s = (1 - status.progress) / rate if rate else duration_s * (1 / status.progress - 1)
+        alone_eta_s = gain.alone_s and gain.alone_s * (1 / status.progress - 1)
     shares = (
-        ShareStatus(name=name, share_fraction=share.fraction, saved_s=share.saved_s, helps=share.helps)
-        for name, share in gain.shares.items()
+        ShareStatus(name=name, share_fraction=fraction, saved_s=saved_s, helps=helps, alone_s=alone_s)
+        for name, (fraction, saved_s, helps, alone_s) in gain.shares.items()
     )
     return replace(
         status,

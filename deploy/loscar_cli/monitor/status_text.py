@@ -97,7 +97,7 @@ def format_gain(status: RunStatus) -> list[str]:
         work = "these steps" if status.config.get("split_work") else "as many samples"
         lines += [
             f"{status.fastest_worker} alone would need about {format_estimate(status.alone_s)} for {work}.",
-            f"The run has {status.speedup:.2f}× its throughput. This is not the time to an equal loss.",
+            f"The run does {status.speedup:.2f}× as much work per second (throughput, not time to equal loss).",
         ]
     shares = status.shares[:MAX_LISTED_SHARES]
     width = max(len(share.name) for share in shares)
@@ -109,11 +109,11 @@ def format_gain(status: RunStatus) -> list[str]:
 
 def _format_share(share: ShareStatus, status: RunStatus) -> str:
     text = f"{share.share_fraction:4.0%} of the batches"
-    if share.helps is None or share.saved_s is None:
-        return text
-    if share.helps:
-        return f"{text}, saved about {format_estimate(share.saved_s)}"
-    return f"{text}, did not help" if status.phase == "finished" else f"{text}, does not help"
+    if share.helps and share.saved_s is not None:
+        text += f", saved about {format_estimate(share.saved_s)}"
+    elif share.helps is False:
+        text += ", did not help" if status.phase == "finished" else ", does not help"
+    return f"{text}; alone, it would need about {format_estimate(share.alone_s)}" if share.alone_s else text
 
 
 def format_estimate(seconds: float) -> str:
@@ -144,7 +144,8 @@ def format_headline(status: RunStatus) -> dict[str, str]:
         headline["validation loss"] = format_field("loss", status.validation_loss)
     if status.speedup is not None:
         headline["throughput"] = f"{status.speedup:.2f}×"
-    return headline | {"workers": _format_worker_counts(status)}
+    num_workers = len(status.shares or status.members)
+    return headline | {"workers": str(num_workers) if status.phase == "finished" else _format_worker_counts(status)}
 
 
 def format_details(status: RunStatus) -> dict[str, str]:
@@ -165,11 +166,10 @@ def format_progress(status: RunStatus) -> str:
         parts.append(f"loss {format_field('loss', status.loss)}")
     if status.validation_loss is not None:
         parts.append(f"validation loss {format_field('loss', status.validation_loss)}")
-    if status.eta_s is not None and status.alone_eta_s is not None:
-        alone = f"{status.fastest_worker} alone: about {format_estimate(status.alone_eta_s)}"
-        parts.append(f"{format_estimate(status.eta_s)} left ({alone})")
-    elif status.eta_s is not None:
+    if status.eta_s is not None:
         parts.append(f"{format_estimate(status.eta_s)} left")
+        if status.alone_eta_s is not None:
+            parts[-1] += f" ({status.fastest_worker} alone: about {format_estimate(status.alone_eta_s)})"
     elif status.speedup is not None:
         parts.append(f"{status.speedup:.2f}× the throughput of {status.fastest_worker} alone")
     present = {member.name for member in status.members}

@@ -39,7 +39,7 @@ HELPED = replace(
     speedup=4560 / 3120,
     shares=(
         ShareStatus(name="desktop", share_fraction=0.66),
-        ShareStatus(name="old-pc", share_fraction=0.33, saved_s=1400.0, helps=True),
+        ShareStatus(name="old-pc", share_fraction=0.33, saved_s=1400.0, helps=True, alone_s=9000.0),
         ShareStatus(name="phone", share_fraction=0.01, saved_s=40.0, helps=False),
     ),
 )
@@ -77,9 +77,9 @@ def test_summary_gives_each_workers_share_and_saving() -> None:
     assert format_summary(replace(HELPED, phase="finished")).splitlines() == [
         "Finished in 52 min.",
         "desktop alone would need about 76 min for these steps.",
-        "The run has 1.46× its throughput. This is not the time to an equal loss.",
+        "The run does 1.46× as much work per second (throughput, not time to equal loss).",
         "  desktop   66% of the batches",
-        "  old-pc    33% of the batches, saved about 23 min",
+        "  old-pc    33% of the batches, saved about 23 min; alone, it would need about 2.5 h",
         "  phone      1% of the batches, did not help",
         "Training loss: 1.92. Validation loss: 1.95 (one worker, step 1,000).",
     ]

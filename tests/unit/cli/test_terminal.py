@@ -65,6 +65,19 @@ def test_page_gets_only_new_points_unless_it_comes_from_another_process() -> Non
     assert history.since(0)["validation_losses"] == [[1, 1.0, 4.0]]
 
 
+def test_loss_curve_of_a_resumed_run_never_goes_back_in_time() -> None:
+    history = StatusHistory()
+    for number, elapsed_s in enumerate((10.0, 17.0, -1.0, 15.0, 19.0)):
+        history.add(replace(status_at(1, replace(MEMBER, elapsed_s=number, loss=1.0)), elapsed_s=elapsed_s), 0.0)
+    assert [point[1] for point in history.since(0)["losses"]["w0"]] == [10.0, 17.0, 19.0]
+
+
+def test_finished_run_does_not_count_its_workers_as_active() -> None:
+    history = StatusHistory()
+    history.add(replace(status_at(20, MEMBER), phase="finished"), 0.0)
+    assert history.since(0)["summary"]["workers"] == "1"
+
+
 def test_silent_worker_is_marked_silent() -> None:
     history = StatusHistory()
     history.add(status_at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)

@@ -61,6 +61,7 @@ class StatusHistory:
         self.instance = os.urandom(8).hex()
         self.number = 0
         self._status = RunStatus()
+        self._run_time_s = 0.0  # The latest so far. A resumed server's clock is unset at first, and may then be behind.
         self._log = ProgressLog()
         self._losses: dict[str, DownsampledSeries] = {}  # The worker that was seen last is at the end.
         self._validation_losses = DownsampledSeries()
@@ -79,16 +80,17 @@ class StatusHistory:
     def _add_points(self, status: RunStatus) -> None:
         previous, self._status = self._status, status
         self.number += 1
-        run_time_s = round(max(0.0, status.elapsed_s), 2)
+        self._run_time_s = max(self._run_time_s, status.elapsed_s)
         reported_s = {member.name: member.elapsed_s for member in previous.members}
         for member in status.members[:MAX_MEMBERS]:
             losses = self._losses[member.name] = self._losses.pop(member.name, DownsampledSeries())
-            if member.loss is not None and member.elapsed_s != reported_s.get(member.name):
-                losses.add([self.number, run_time_s, member.loss])
+            is_new = status.elapsed_s == self._run_time_s and member.elapsed_s != reported_s.get(member.name)
+            if is_new and member.loss is not None:
+                losses.add([self.number, round(self._run_time_s, 2), member.loss])
         for name in list(self._losses)[:-MAX_TRACKED_WORKERS]:
             del self._losses[name]
         if status.validation_loss not in (None, previous.validation_loss):
-            self._validation_losses.add([self.number, run_time_s, status.validation_loss])
+            self._validation_losses.add([self.number, round(self._run_time_s, 2), status.validation_loss])
 
     def since(self, number: int) -> dict[str, Any]:
         """Return the current state and the history after sample `number` (0 for all of it), ready for JSON."""

@@ -348,7 +348,7 @@
     const maxOf = (values) => values.reduce((a, b) => Math.max(a, b));
     const [x0, x1] = [minOf(xs), Math.max(maxOf(xs), minOf(xs) + 1)];
     const bottom = minOf(ys);
-    const top = Math.max(maxOf(ys), bottom + Math.abs(bottom) * 1e-3 + 1e-9);
+    const top = Math.max(maxOf(ys), bottom + Math.abs(bottom) * 0.04 + 1e-9); // Labels have only three digits.
     const margin = (top - bottom) * 0.05;
     const log = minOf(ys) > 0 && top > 10 * bottom;
     const [y0, y1] = log ? [bottom / 1.15, top * 1.15] : [bottom - margin, top + margin];

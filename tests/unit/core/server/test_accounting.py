@@ -30,7 +30,11 @@ def test_gain_compares_with_the_fastest_worker_and_is_divided_among_the_others()
     record(accountant, "slow", 2, 50.0)
     shares, fastest, alone_s = accountant.estimate_gain(100.0, None, is_final=True)
     assert (fastest, alone_s) == ("fast", 152.0)
-    assert shares == {"fast": (100 / 152, None, None), "half": (50 / 152, 50.0, True), "slow": (2 / 152, 2.0, False)}
+    assert shares == {
+        "fast": (100 / 152, None, None, None),
+        "half": (50 / 152, 50.0, True, 304.0),
+        "slow": (2 / 152, 2.0, False, 7600.0),
+    }
     assert accountant.estimate_gain(160.0, None, is_final=True).shares["half"].helps is False, "the run is slower"
 
 
@@ -60,7 +64,7 @@ def test_work_of_restarted_workers_and_servers_counts_once() -> None:
     resumed = Accountant(CONVERTER.from_pb(RunAccount, CONVERTER.to_pb(accountant.export_state())))
     record(resumed, "a", 50, 1.0, process=1)
     assert resumed.estimate_gain(90.0, None, is_final=True) == (
-        {"a": (0.8, None, None), "gone": (0.2, 10, True)},
+        {"a": (0.8, None, None, None), "gone": (0.2, 10, True, 200)},
         "a",
         100,
     )
@@ -119,7 +123,15 @@ def test_time_left_follows_the_recent_speed_and_the_scripts_own_total() -> None:
     status = build_status(server.machine, server.now)
     assert status.eta_s == pytest.approx(790)
     assert status.members[0].batches_per_second == pytest.approx(1)
-    assert len(status.shares) == 2
+    assert [share.alone_s for share in status.shares] == [None, pytest.approx(status.alone_s)]
+
+
+def test_first_time_left_after_an_outage_counts_the_training_without_a_server() -> None:
+    server = ScriptedServer(limits={"round_timeout_s": 1e4}, config={"steps": 50}).start(1)
+    server.tick(server.now + 5)
+    server.send(1, Heartbeat(0, 0, WorkerReport(elapsed_s=25.0)))
+    report_step(server, 1, 100, 100)
+    assert build_status(server.machine, server.now).eta_s == pytest.approx(9 * 25)
 
 
 def test_time_without_a_server_counts_against_the_gain() -> None:
