@@ -254,14 +254,17 @@ class Member:
 
     def on_catch_up(self, m: pb.CatchUp) -> None:
         self.position, self.digest, self.caught_up, self.plan = m.position, m.digest, False, None
-        if not m.full:  # the run begins with this worker's own model
+        if m.num_replayed:
+            raise SystemExit("this worker has fallen behind, and cannot replay the rounds that it has missed")
+        self.stale = m.stale
+        if not m.stale:  # the run begins with this worker's own model
             self.ready()
 
     def on_snapshot_chunk(self, m: pb.SnapshotChunk) -> None:
         if m.kind == pb.SNAPSHOT_KIND_CATCH_UP:
             values = unpack(m)
             self.replica[m.offset : m.offset + values.size] = values
-            if m.offset + values.size == m.total:
+            if m.offset + values.size == self.stale[-1].stop:
                 self.x[:] = self.replica
                 self.ready()
 

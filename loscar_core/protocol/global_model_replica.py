@@ -22,7 +22,7 @@ from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import SnapshotHeader
 from loscar_core.protocol.round_plan import HistoryEntry, RoundHistory, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.selection.selectors import Indexer, Indices, SelectionKind, as_indices
+from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
 
 Floats = NDArray[np.float32]
 
@@ -225,13 +225,9 @@ class GlobalModelReplica:
         digest = crc32(as_bytes(values), digest)
         return digest if buffers is None else crc32(as_bytes(buffers), digest)
 
-    def snapshot_values(self, indices: Indices | None, start: int, stop: int) -> Floats:
-        """Return values [start, stop) of a download: the parameters at `indices` (all if None), then the buffers."""
-        size = self.vector.size if indices is None else indices.size
-        pieces = []
-        if start < size:
-            end = min(stop, size)
-            pieces.append(self.vector[start:end] if indices is None else self.vector.take(indices[start:end]))
-        if stop > size:
-            pieces.append(self.buffers[max(start, size) - size : stop - size])
-        return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+    def snapshot_values(self, start: int, stop: int) -> Floats:
+        """Return the values [start, stop) of the parameters followed by the buffers. The result may be a view."""
+        size = self.vector.size
+        if stop <= size:
+            return self.vector[start:stop]
+        return np.concatenate([self.vector[start:], self.buffers[max(0, start - size) : stop - size]])

@@ -20,6 +20,7 @@ from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
 from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
+from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.model_layout import Layout
@@ -71,7 +72,7 @@ class SnapshotKind(IntEnum):
     INITIAL_MODEL = 0
     """Worker to server: the model that the run starts from."""
     CATCH_UP = 1
-    """Server to worker: the global model, or the coordinates of it that changed while the worker was away."""
+    """Server to worker: the blocks of the global model that the worker lacks."""
     REPLICA = 2
     """Worker to server: the worker's replica of the global model, from which a restarted server recovers."""
 
@@ -88,21 +89,17 @@ NUM_RECENT_ROUNDS = MAX_FINAL_ROUNDS
 
 @dataclass(frozen=True, slots=True)
 class PartialSnapshot:
-    """Describes the prefix of a catch-up that a worker received before its stream broke.
+    """Describes the blocks that a worker holds of an interrupted catch-up.
 
     Attributes:
-        position: Term and round of that model, advanced by the rounds that were committed during the transfer.
-        digest: Checksum of the model after that round.
-        filled: Number of values received, counted from the first. For a replay, the number of complete rounds.
-        sparse: Whether the catch-up had only the values of the missed rounds.
-        replay: Whether the catch-up replayed the missed rounds.
+        position: Term and round of the global model that these blocks belong to.
+        digest: Checksum of that model.
+        stale: The blocks that the worker does not hold.
     """
 
     position: Position
     digest: int
-    filled: int
-    sparse: bool = False
-    replay: bool = False
+    stale: Blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -524,44 +521,44 @@ class SnapshotRequest:
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """Announces the values that update a worker's replica of the global model. `SnapshotChunk` messages follow.
+    """Announces what brings a worker's replica up to date: first replayed rounds, then the stale blocks.
 
-    Rounds that are committed during the transfer are sent as usual.
+    Rounds that are committed meanwhile are sent as usual.
 
     Attributes:
         position: Term and round of the server's replica.
         digest: Chained checksum of the server's replica.
         term_history: Term history of the server's replica.
-        base_round: Last round that the two replicas have in common.
-        plans: Plans of the missed rounds, whose coordinates follow. If empty and not `full`, the worker is up to date.
-        full: Whether the complete model follows.
         inclusion: The last update that the model includes from each worker process, by incarnation.
         recent_rounds: The server's last committed rounds, oldest first.
         members: Number of members of the last committed round.
-        resume_offset: Number of values, or of replayed rounds, that the worker keeps from an interrupted transfer. With
-            `full`, the kept parameters that `plans` changed are sent first, and then the rest of the model.
-        buffers: Without `full`, the number of leading buffer values that follow. The others are unchanged.
+        steps: The run's step count in the server's replica.
+        base_round: Last round that the two replicas have in common.
         residual_lost_round: Last round whose error-feedback residual was lost because a server recovered from a
             worker's replica; 0 if none was. A straggler's update that was applied before then survives only on the
             coordinates that a round up to this one covered.
-        replay: Whether the `AggregateChunk` messages of the rounds in `plans` follow, in place of values.
-        steps: The run's step count in the server's replica.
+        resumes: Whether the catch-up builds on the worker's interrupted catch-up, rather than on its replica.
+        num_replayed: Number of rounds, the last of `recent_rounds`, whose `AggregateChunk` messages follow.
+        stale: The blocks whose values follow in `SnapshotChunk` messages.
     """
 
     position: Position
     digest: int
     term_history: TermHistory
-    base_round: int
-    plans: tuple[RoundPlan, ...]
-    full: bool
     inclusion: dict[bytes, InclusionEntry]
     recent_rounds: tuple[HistoryEntry, ...]
     members: int
-    resume_offset: int = 0
-    buffers: int = 0
-    residual_lost_round: int = 0
-    replay: bool = False
     steps: int = 0
+    base_round: int = 0
+    residual_lost_round: int = 0
+    resumes: bool = False
+    num_replayed: int = 0
+    stale: Blocks = ()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the worker's replica already has the values of the global model."""
+        return not (self.resumes or self.num_replayed or self.stale)
 
 
 @dataclass(frozen=True, slots=True)

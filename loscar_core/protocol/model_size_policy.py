@@ -60,7 +60,6 @@ class MemoryPolicy:
         spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files.
         avoids_snapshots: Whether the server tolerates more lag before it marks a straggler or resends the model.
         compiles_codecs: Whether processes load the compiled codecs, which takes time and memory.
-        aggregate_log_bytes: Bytes of recent encoded aggregates that the server keeps for workers that miss rounds.
         max_stragglers_in_memory: Number of stragglers' replicas that the server keeps in RAM. Others are in files.
     """
 
@@ -80,7 +79,6 @@ class MemoryPolicy:
     spills_to_disk: bool
     avoids_snapshots: bool
     compiles_codecs: bool
-    aggregate_log_bytes: int
     max_stragglers_in_memory: int
 
     @staticmethod
@@ -109,7 +107,6 @@ class MemoryPolicy:
             spills_to_disk=very_large,
             avoids_snapshots=very_large,
             compiles_codecs=num_parameters >= limits.compiled_codec_model_size,
-            aggregate_log_bytes=int(limits.aggregate_log_fraction * 4 * num_parameters) if very_large else 0,
             max_stragglers_in_memory=limits.straggler_memory_size // max(1, num_parameters),
         )
 

@@ -13,11 +13,7 @@ from enum import IntEnum
 from functools import lru_cache
 from itertools import takewhile
 
-import numpy as np
-from numpy.typing import NDArray
-
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.model_size_policy import MemoryPolicy
@@ -32,7 +28,6 @@ from loscar_core.selection.selectors import (
     select_indexer,
     selection_checksum,
     selection_size,
-    union,
 )
 
 HISTORY_ROUNDS = 256
@@ -267,27 +262,3 @@ class RoundHistory:
             if entry.position == position:
                 return entry.digest
         return None
-
-
-def missed_coordinates(
-    seed: int, num_parameters: int, plans: tuple[RoundPlan, ...] | None, sizes: TransferSizes
-) -> NDArray[np.int64] | None:
-    """Return the sorted union of the coordinates of the missed rounds, or None if the entire model is needed.
-
-    The entire model is sent if `plans` is None, if a round was dense or top-k, or if the rounds together selected more
-    than half of the model or more than `sizes.max_partial_catch_up` coordinates.
-
-    Raises:
-        MalformedMessageError: If a plan selects more coordinates than the model has.
-    """
-    if plans is None:
-        return None
-    total = 0
-    for plan in plans:
-        if plan.count > num_parameters:
-            raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {num_parameters} coordinates")
-        total += plan.count
-        covers_all = plan.is_top_k or plan.selection is SelectionKind.ALL
-        if covers_all or total * 2 > num_parameters or total > sizes.max_partial_catch_up:
-            return None
-    return union([plan.indices(seed, num_parameters) for plan in plans])

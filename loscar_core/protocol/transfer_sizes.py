@@ -31,8 +31,7 @@ class MemoryLimits:
             may synchronize as many buffer values as it has parameters.
         max_integer_buffer_size: Size of the largest integer buffer that is synchronized. Larger integer buffers are
             usually constant masks or quantized weights.
-        aggregate_log_fraction: Size of the server's log of recent aggregates, as a fraction of the bytes of a very
-            large model.
+        aggregate_log_fraction: Smallest size of the server's log of recent aggregates, as a fraction of the model's.
     """
 
     large_model_size: int = 1 << 22
@@ -48,7 +47,7 @@ class MemoryLimits:
 class TransferSizes:
     """Sizes of the pieces in which a model is sent, copied and merged.
 
-    The attributes up to `max_partial_catch_up` are part of the protocol: the server rejects contributions from a worker
+    The attributes up to `alignment` are part of the protocol: the server rejects contributions from a worker
     that uses other values (see `checksum_salt`). Each process may choose the remaining attributes for itself.
 
     Attributes:
@@ -59,12 +58,10 @@ class TransferSizes:
             together, up to `max_bucket_size`.
         top_k_bucket_size: Length of the coordinate range that forms one bucket of a top-k round.
         alignment: Chunks start at multiples of this value, so that no quantization block spans two chunks.
-        max_partial_catch_up: Maximum number of missed coordinates in a partial catch-up. A member that missed more
-            receives a full snapshot.
         message_bytes: Approximate size of a contribution or aggregate message until the bandwidth has been measured.
         snapshot_chunk_size: Number of values in one message of a snapshot.
-        min_snapshot_chunk_size: Lower limit of the snapshot chunk size for members on slow links.
-        max_snapshot_growth: Maximum factor by which the snapshot data queued at a time grows on a fast link.
+        min_snapshot_chunk_size: Number of values that a catch-up queues at first, and at least on a slow link.
+        max_snapshot_growth: Multiple of `snapshot_chunk_size` that a catch-up queues at a time on a fast link.
         checkpoint_block_size: Number of values that the server copies for a checkpoint before it handles other events.
         merge_block_size: Number of coordinates that a worker merges at a time on the CPU, chosen to fit in the cache.
         gather_block_size: Number of coordinates that a worker copies at a time, about a millisecond of work.
@@ -76,7 +73,6 @@ class TransferSizes:
     min_buffer_bucket_size: int = 1 << 12
     top_k_bucket_size: int = 1 << 22
     alignment: int = QUANTIZATION_BLOCK_SIZE
-    max_partial_catch_up: int = 1 << 22
 
     message_bytes: int = 1 << 18
     snapshot_chunk_size: int = 1 << 16
@@ -100,7 +96,6 @@ def _protocol_sizes_crc(sizes: TransferSizes) -> int:
         sizes.min_buffer_bucket_size,
         sizes.top_k_bucket_size,
         sizes.alignment,
-        sizes.max_partial_catch_up,
     )
     return crc32(repr(protocol_sizes).encode())
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import struct
 import zlib
-from collections.abc import Sequence
 from enum import Enum
 from fractions import Fraction
 from typing import Final
@@ -235,20 +234,11 @@ def selection_checksum(kind: SelectionKind, seed: int, round: int, num_parameter
     return zlib.crc32(struct.pack("<IIQQQQ", *words))
 
 
-def union(selections: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
-    """Return the sorted union of sorted 1-D int64 arrays. If only one is non-empty, it is returned without a copy."""
-    non_empty = [selection for selection in selections if selection.size]
-    if not non_empty:
-        return np.empty(0, dtype=np.int64)
-    if len(non_empty) == 1:
-        return non_empty[0]
-    merged = np.concatenate(non_empty)
-    # NumPy's stable sort of int64 merges runs that are sorted already.
-    merged.sort(kind="stable")
-    is_first = np.empty(merged.size, dtype=np.bool_)
-    is_first[0] = True
-    np.not_equal(merged[1:], merged[:-1], out=is_first[1:])
-    return merged[is_first]
+def coordinate_span(indexer: Indexer) -> tuple[int, int]:
+    """Return the smallest range [start, stop) that contains a non-empty selection."""
+    if isinstance(indexer, slice):
+        return indexer.start, indexer.stop
+    return int(indexer[0]), int(indexer[-1]) + 1
 
 
 def _sorted_sample(count: int, n: int, seed: int, purpose: int, number: int) -> NDArray[np.int64]:

@@ -21,7 +21,7 @@ from loscar_core.compression.dtypes import (
 )
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
-from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.model_buffers import from_bytes, to_bytes
 from loscar_core.protocol.model_size_policy import MemoryPolicy
@@ -89,7 +89,7 @@ class WorkerRound:
         self.encoded_delta = EncodedVector(plan.wire_dtype) if stays_encoded else None
         self._caches_values = self.encoded_delta is None and not policy.keeps_contributions_encoded
         self._new_buffers: dict[int, Floats] = {}  # New values of the changed buffer buckets, by bucket index.
-        self._skipped_starts: list[int] = []  # Start positions of the buckets that the server skipped.
+        self._skipped_buckets: list[Bucket] = []
         self.included = [b""] * len(self.buckets)
         self.filled = [0] * len(self.buckets)
 
@@ -281,15 +281,12 @@ class WorkerRound:
         if chunk.values or not self._try_fill_zeros(chunk):
             return False
         self.included[chunk.bucket] = chunk.included
-        self._skipped_starts.append(self.buckets[chunk.bucket].start)
+        self._skipped_buckets.append(self.buckets[chunk.bucket])
         return True
 
-    def has_skipped_chunk_before(self, num_received: int) -> bool:
-        """Return whether the server omitted this round's update for any of the first `num_received` coordinates."""
-        if not self._skipped_starts:
-            return False
-        received_positions: int = selection_offsets_within(self.candidate_indexer, 0, num_received).stop
-        return min(self._skipped_starts) < received_positions
+    def has_skipped_bucket_in(self, positions: slice) -> bool:
+        """Return whether the server omitted this round's update for any of these positions in the selection."""
+        return any(bucket.start < positions.stop and positions.start < bucket.stop for bucket in self._skipped_buckets)
 
     def _add_parameter_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
         self._add_dense_chunk(bucket, chunk)

@@ -113,7 +113,7 @@ class CatchUpUpdate:
     block the I/O thread for too long.
 
     Attributes:
-        indices: Coordinates that changed, as K ascending int64 indices or a slice; None for all coordinates.
+        indices: A slice of K coordinates that contains all that changed; None for all coordinates.
         replica: Global model at `indices` before the catch-up, K float32.
         new_replica: Global model at `indices` after the catch-up, K float32.
         buffers: New values of the model's buffers, float32, or None.

@@ -255,33 +255,20 @@ class WorkerReplica(GlobalModelReplica):
         """Replace this replica, or the part that changed, by the values downloaded from the server.
 
         Returns:
-            The values at the snapshot's coordinates before and after, float32. Both are empty if no value changed.
+            The values at `snapshot.changed` before and after, float32. Both are empty if no value changed.
         """
         catch_up = snapshot.catch_up
-        indices = snapshot.indices
-        if self.status is ReplicaStatus.RESYNCING and (indices is None or catch_up.digest == self.reported_digest):
+        if self.status is ReplicaStatus.RESYNCING and (snapshot.is_full or catch_up.digest == self.reported_digest):
             self.status = ReplicaStatus.UNVERIFIED
-        size = snapshot.num_parameters
-        after = snapshot.values[:size]
-        if snapshot.values.size == 0:
+        after = snapshot.parameters[snapshot.changed]
+        if snapshot.previous is None:  # The values were received directly into the vector.
             before = after
-        elif isinstance(indices, slice):  # A replay.
-            assert snapshot.previous_vectors is not None
-            current, before = snapshot.previous_vectors
-            before[:] = current
-            current[:] = after
-        elif indices is not None:
-            before = self.vector.take(indices)
-            self.vector[indices] = after
-        elif snapshot.previous_vectors is None:  # The values were received directly into the vector.
-            before = self.vector
             self.status = ReplicaStatus.IN_SYNC
         else:
-            _, before = snapshot.previous_vectors
-            self.vector[:] = after  # Copy, because later rounds may change the vector before the model merges `after`.
-        if snapshot.values.size:
-            new_buffers = snapshot.values[size:]
-            self.buffers = np.concatenate([new_buffers, self.buffers[new_buffers.size :]])
+            before = snapshot.previous[snapshot.changed]
+            if after.size:  # Copy, because later rounds may change the vector before the model merges `after`.
+                self.vector[snapshot.changed] = after
+        self.buffers = snapshot.buffers.copy()
         self.position = catch_up.position
         self.digest = catch_up.digest
         self.term_history = catch_up.term_history

@@ -12,7 +12,7 @@ The engine coordinates these components, none of which calls it back:
     WorkerRound           the open round and its aggregate
     ContributionBuilder   encodes the captured values
     ContributionLog       tracks which contributions the global model includes
-    SnapshotReceiver      receives the global model during a catch-up
+    IncomingSnapshot      receives the global model during a catch-up
     TransferMonitor       notices whether a stream has advanced the worker
 """
 
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -29,9 +30,10 @@ from loscar_core.errors import (
     ProtocolError,
     RunMismatchError,
 )
+from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound
-from loscar_core.protocol.global_model_replica import Floats, read_only_view
+from loscar_core.protocol.global_model_replica import Floats, as_bytes, read_only_view
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     AggregateChunk,
@@ -63,7 +65,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
-from loscar_core.worker.catch_up import IncomingSnapshot, SnapshotReceiver, snapshot_chunks
+from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.contribution_builder import ContributionBuilder
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.current_round import WorkerRound, make_worker_round
@@ -116,6 +118,7 @@ class WorkerStateMachine:
     Attributes:
         plan: Description of the open round; None while the worker is disconnected or no round is open.
         open_round: State of the open round; None if `plan` is None or announces the end of the run.
+        snapshot: The catch-up that the current stream is delivering, or None.
         bytes_down: Payload bytes of all aggregates that were received.
     """
 
@@ -144,7 +147,8 @@ class WorkerStateMachine:
         else:
             self.replica = WorkerReplica.initial(vector, buffers)
         self.contribution_log = ContributionLog()
-        self.snapshot_receiver = SnapshotReceiver(sizes, self.array_pool)
+        self.snapshot: IncomingSnapshot | None = None
+        self._interrupted_snapshot: IncomingSnapshot | None = None
         self.transfers = TransferMonitor()
         self.plan: RoundPlan | None = None
         self.open_round: WorkerRound | None = None
@@ -168,9 +172,9 @@ class WorkerStateMachine:
     @property
     def download_progress(self) -> float:
         """Received fraction of the model download, or else of the open round's average."""
-        snapshot = self.snapshot_receiver.incoming
+        snapshot = self.snapshot
         if snapshot is not None:
-            return snapshot.filled / max(1, snapshot.values.size)
+            return 1 - count_values(snapshot.stale) / snapshot.values.size
         open_round = self.open_round
         if open_round is None:
             return 0.0
@@ -184,7 +188,7 @@ class WorkerStateMachine:
     @property
     def _awaits_resync(self) -> bool:
         """Whether this worker's replica has diverged, and the server has not begun to resend it."""
-        return self.replica.status is ReplicaStatus.RESYNCING and self.snapshot_receiver.incoming is None
+        return self.replica.status is ReplicaStatus.RESYNCING and self.snapshot is None
 
     # --- Setup and teardown ---------------------------------------------------------------------------------
 
@@ -246,7 +250,7 @@ class WorkerStateMachine:
             term_history=replica.term_history,
             recent_rounds=replica.history.last(NUM_RECENT_ROUNDS),
             any_run=self._may_switch_run,
-            partial_snapshot=self.snapshot_receiver.partial_snapshot(),
+            partial_snapshot=None if self._interrupted_snapshot is None else self._interrupted_snapshot.describe(),
             shard=self.shard,
             secret=self.membership.secret,
             previous_checksum=previous_checksum,
@@ -260,9 +264,9 @@ class WorkerStateMachine:
         """Discard the state of a broken stream. A contribution in flight is kept, to be sent again."""
         self.plan = self.open_round = None
         self.membership.on_disconnect()
-        self.snapshot_receiver.interrupt()
-        if (partial := self.snapshot_receiver.partial_snapshot()) is not None:
-            self.transfers.on_download_interrupted(partial.filled)
+        if self.snapshot is not None:
+            self.transfers.on_download_interrupted(self.snapshot.num_received)
+            self._interrupted_snapshot, self.snapshot = self.snapshot, None
         self.array_pool.clear()
 
     def make_heartbeat(self, timestamp_ns: int, report: WorkerReport) -> Heartbeat:
@@ -353,7 +357,7 @@ class WorkerStateMachine:
 
     def _on_roster_change(self, change: RosterChange) -> None:
         self.replica.set_roster(self.replica.roster.with_change(change), self.membership.incarnation)
-        if not self.membership.predecessor_may_be_active or self.snapshot_receiver.incoming is not None:
+        if not self.membership.predecessor_may_be_active or self.snapshot is not None:
             return
         # Once this incarnation holds a slot, the next round belongs to it.
         if any(entry.incarnation == self.membership.incarnation for entry in change.slots):
@@ -367,9 +371,9 @@ class WorkerStateMachine:
     def _open_round(
         self, plan: RoundPlan, elapsed_s: float, pause_ms: int, resend_from: tuple[int, ...] = ()
     ) -> list[WorkerEffect]:
-        config = self.run.require_config()
-        snapshot = self.snapshot_receiver.incoming
-        position = self.replica.position if snapshot is None else snapshot.catch_up.position
+        self.run.require_config()
+        snapshot = self.snapshot
+        position = self.replica.position if snapshot is None else snapshot.position
         if plan.round != position.round + 1:
             raise MalformedMessageError(f"the server opened round {plan.round}, but the worker is at {position}")
         welcome = self.run.welcome
@@ -384,17 +388,19 @@ class WorkerStateMachine:
         if plan.kind.ends_training:
             self.array_pool.clear_bfloat16()  # Final rounds copy the model in float32.
         if plan.kind is not RoundKind.END:
-            size = self.replica.vector.size
-            if plan.count > size:
-                raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
-            buffer_size = self.replica.buffers.size
-            self.open_round = make_worker_round(plan, config.seed, size, buffer_size, self.sizes, self.array_pool)
+            self.open_round = self._make_round(plan)
             if len(resend_from) not in (0, len(self.open_round.buckets)):
                 raise MalformedMessageError(f"round {plan.round} does not have {len(resend_from)} buckets to resend")
         self._resend_from = resend_from
         if snapshot is None:
             effects += self._enter_round()
         return effects
+
+    def _make_round(self, plan: RoundPlan) -> WorkerRound:
+        size, seed = self.replica.vector.size, self.run.require_config().seed
+        if not 0 < plan.count <= size:
+            raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
+        return make_worker_round(plan, seed, size, self.replica.buffers.size, self.sizes, self.array_pool)
 
     def _enter_round(self) -> list[WorkerEffect]:
         """Take part in the open round, or end the run, now that the worker has the previous round's global model."""
@@ -504,8 +510,8 @@ class WorkerStateMachine:
 
     def _on_aggregate_chunk(self, chunk: AggregateChunk) -> list[WorkerEffect]:
         self.bytes_down += len(chunk.values) + len(chunk.indices)
-        snapshot = self.snapshot_receiver.incoming
-        if snapshot is not None and snapshot.replay is not None:
+        snapshot = self.snapshot
+        if snapshot is not None and snapshot.is_replaying:
             snapshot.add_replayed_chunk(chunk)
             return self._apply_snapshot(snapshot) if snapshot.is_complete else []
         open_round = self.open_round
@@ -517,16 +523,14 @@ class WorkerStateMachine:
 
     def _on_commit(self, commit: Commit) -> list[WorkerEffect]:
         open_round = self.open_round
-        snapshot = self.snapshot_receiver.incoming
+        snapshot = self.snapshot
         if open_round is None or commit.round != open_round.plan.round:
             raise MalformedMessageError(f"received a commit of round {commit.round}, which is not open")
         if not open_round.is_complete:
             raise MalformedMessageError(f"round {commit.round} was committed before its aggregate was complete")
-        if open_round.has_skipped_chunk_before(self.layout.num_parameters if snapshot is None else snapshot.filled):
-            raise MalformedMessageError(
-                f"round {commit.round} was committed without the values of coordinates that the worker already has"
-            )
         if snapshot is None:
+            if open_round.has_skipped_bucket_in(slice(0, self.layout.num_parameters)):
+                raise MalformedMessageError(f"round {commit.round} was committed without the values of a bucket")
             effects = self._apply_round(open_round, commit)
             if self._awaits_resync:
                 return effects
@@ -617,17 +621,29 @@ class WorkerStateMachine:
     # --- Snapshots of the global model ----------------------------------------------------------------------
 
     def _on_catch_up(self, catch_up: CatchUp) -> list[WorkerEffect]:
-        config = self.run.require_config()
+        self.run.require_config()
         self.on_disconnect()  # A catch-up supersedes everything that came before it on this stream.
-        if not catch_up.full:
+        if not catch_up.resumes:
+            self._interrupted_snapshot = None  # Free its memory before allocating the new snapshot.
+        elif self._interrupted_snapshot is None:
+            raise MalformedMessageError("the server resumes a catch-up, but none was interrupted")
+        snapshot = self._interrupted_snapshot or self._allocate_snapshot(catch_up)
+        snapshot.begin(catch_up)
+        self.snapshot, self._interrupted_snapshot = snapshot, None
+        if snapshot.previous is None:
+            self.replica.begin_receiving_snapshot(snapshot.parameters)
+        else:
             self.replica.read_own_parameters()
-        snapshot = self.snapshot_receiver.begin(catch_up, config, self.replica, is_first=not self.run.initialized)
-        if not self.run.initialized and snapshot.indices is None and snapshot.values.size:
-            self.replica.begin_receiving_snapshot(snapshot.values[: self.layout.num_parameters])
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
+    def _allocate_snapshot(self, catch_up: CatchUp) -> IncomingSnapshot:
+        # The first download becomes the replica. Later ones are additional copies, for which memory may be too scarce.
+        on_disk = self.run.initialized and self.memory_policy.spills_to_disk and not catch_up.is_empty
+        allocate = self.array_pool.allocate_on_disk if on_disk else partial(np.empty, dtype=np.float32)
+        return IncomingSnapshot(catch_up, self.replica, allocate, self._make_round, is_first=not self.run.initialized)
+
     def _on_snapshot_chunk(self, chunk: SnapshotChunk) -> list[WorkerEffect]:
-        snapshot = self.snapshot_receiver.incoming
+        snapshot = self.snapshot
         if snapshot is None or chunk.kind is not SnapshotKind.CATCH_UP:
             raise MalformedMessageError("received snapshot values that were not announced")
         snapshot.add_chunk(chunk)
@@ -637,8 +653,8 @@ class WorkerStateMachine:
         """Adopt a completely downloaded global model, correct the local model accordingly, and rejoin the rounds."""
         replica = self.replica
         catch_up = snapshot.catch_up
-        self.snapshot_receiver.finish()
-        if snapshot.values.size or not self.run.initialized:
+        self.snapshot = None
+        if not catch_up.is_empty or not self.run.initialized:
             self.transfers.on_new_global_model()
         missed_rounds = catch_up.position.round - self.last_round
         predecessor = None
@@ -666,10 +682,11 @@ class WorkerStateMachine:
             )
             if any(isinstance(update, ResetUpdate) for update in corrections):
                 self.builder.run_steps.reset()
-            elif after.size:
+            elif not catch_up.is_empty:
                 min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
                 long_absence = missed_rounds > ceil_div(replica.vector.size, min_count)
-                effects.append(CatchUpUpdate(snapshot.indices, before, after, replica.buffers, long_absence))
+                indices = None if after.size == replica.vector.size else snapshot.changed
+                effects.append(CatchUpUpdate(indices, before, after, replica.buffers, long_absence))
             effects += corrections
 
         if self.membership.incarnation in replica.roster:
@@ -709,9 +726,16 @@ class WorkerStateMachine:
         if request.kind is SnapshotKind.REPLICA:
             header = replica.snapshot_header(self.run.require_config(), self.progress.elapsed_s, NUM_RECENT_ROUNDS)
             effects.append(SendMessage(replace(header, digest=replica.reported_digest)))
-        return [*effects, *map(SendMessage, snapshot_chunks(replica, request, self.sizes.snapshot_chunk_size))]
+        return [*effects, *map(SendMessage, self._upload_chunks(request))]
 
     def initial_model_chunks(self, request: SnapshotRequest, vector: Floats) -> Iterator[SnapshotChunk]:
         """Adopt `vector`, the model's flat float32 parameters, as the global model and return its upload messages."""
         self.replica.restore_initial_vector(vector)
-        return snapshot_chunks(self.replica, request, self.sizes.snapshot_chunk_size)
+        return self._upload_chunks(request)
+
+    def _upload_chunks(self, request: SnapshotRequest) -> Iterator[SnapshotChunk]:
+        """Yield the requested values of the replica as messages, which may share its memory."""
+        total, chunk_size = self.replica.vector.size + self.replica.buffers.size, self.sizes.snapshot_chunk_size
+        for start in range(request.offset, total, chunk_size):
+            values = self.replica.snapshot_values(start, min(start + chunk_size, total))
+            yield SnapshotChunk(request.kind, start, total, as_bytes(values))

@@ -125,7 +125,7 @@ class ModelDownloads:
             start = offset
             while start < size:
                 count = max(MIN_CHUNK_VALUES, min(max_count, (start - offset) // MIN_MESSAGES_PER_STREAM))
-                payload = replica.snapshot_values(None, start, min(size, start + count)).tobytes()
+                payload = replica.snapshot_values(start, min(size, start + count)).tobytes()
                 chunk = pb.ModelChunk(total=size, offset=start, values=payload)
                 if start == 0:
                     chunk.layout.CopyFrom(layout_to_pb(layout))

@@ -337,7 +337,7 @@ class _Schedule:
             stream is None
             or not stream.wire
             or engine.replica.status is not ReplicaStatus.IN_SYNC
-            or engine.snapshot_receiver.incoming is not None
+            or engine.snapshot is not None
         ):
             return
         commit = stream.wire[0]

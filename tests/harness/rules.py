@@ -46,7 +46,7 @@ def commit_by_bucket(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
     def eager(self: WorkerStateMachine, message: ServerMessage) -> list[WorkerEffect]:
         effects, current = original(self, message), self.open_round
-        if not isinstance(message, AggregateChunk) or current is None or self.snapshot_receiver.incoming is not None:
+        if not isinstance(message, AggregateChunk) or current is None or self.snapshot is not None:
             return effects
         bucket = current.buckets[message.bucket]
         if bucket.is_buffer or current.filled[bucket.index] < bucket.size:

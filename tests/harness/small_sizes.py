@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 
 SMALL = TransferSizes(
     max_bucket_size=3,
     top_k_bucket_size=9,
     alignment=2,
-    max_partial_catch_up=10,
     message_bytes=1,
     snapshot_chunk_size=7,
     min_snapshot_chunk_size=2,
@@ -20,6 +21,12 @@ SMALL = TransferSizes(
 """Sizes that split everything: rounds into many buckets, buckets and catch-ups into many chunks, the final
 round into several rounds, and merges and copies into blocks with steps in between.
 """
+
+
+def with_log(sizes: TransferSizes, num_models: float) -> TransferSizes:
+    """Return `sizes` with a log of aggregates as large as this many models, which must exceed the default of 1/2."""
+    return replace(sizes, memory=replace(sizes.memory, aggregate_log_fraction=num_models))
+
 
 POLICY_SIZES = {
     "standard": TransferSizes(),

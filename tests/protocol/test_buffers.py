@@ -105,8 +105,7 @@ def test_unchanged_buffers_are_sent_only_in_full_snapshots() -> None:
     run.connect(run.workers[1])
     run.drain()
     (catch_up,) = (m for m in messages if isinstance(m, CatchUp))
-    assert not catch_up.full
-    assert catch_up.buffers == FIRST_BUCKET_SIZE
+    assert catch_up.stale[-1].stop == state.vector.size + FIRST_BUCKET_SIZE
     run_rounds(1)
     for worker in run.workers:
         assert worker.engine.replica.buffers.tobytes() == state.buffers.tobytes()

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import pytest
 from cluster import Cluster, make_cluster
 from random_schedules import RandomSchedule
 from scripted_server import ScriptedServer, incarnation
+from small_sizes import with_log
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.blocks import Block, count_values
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, Contribution, SnapshotChunk
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
@@ -20,26 +21,36 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.replication import catch_up as server_feeds
+from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.effects import CatchUpUpdate, RoundOpened, SendMessage
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 
-@pytest.mark.parametrize("full", [False, True])
-def test_reconnected_worker_catches_up_while_rounds_continue(full: bool) -> None:
-    sizes = TransferSizes(max_partial_catch_up=0, snapshot_chunk_size=6) if full else TransferSizes()
-    run = make_cluster(2, sizes=sizes, density=0.1, selection=SelectionKind.RANDOM, local_steps=1, rounds=30, seed=3)
+@pytest.mark.parametrize(
+    ("selection", "missed", "replays"),
+    [(SelectionKind.RANDOM, 3, True), (SelectionKind.RANDOM, 7, False), (SelectionKind.RANGE, 3, False)],
+)
+def test_reconnected_worker_catches_up_while_rounds_continue(
+    selection: SelectionKind, missed: int, replays: bool
+) -> None:
+    """The log holds five rounds. In float32, the aggregates of ranges are no smaller than their blocks."""
+    sizes = TransferSizes(snapshot_chunk_size=6)
+    run = make_cluster(
+        2, sizes=sizes, density=0.1, selection=selection, wire_dtype=WireDtype.FLOAT32, local_steps=1, rounds=30, seed=3
+    )
     regular, lagging = run.workers
     run.run(until=lambda: regular.merged_round >= 3)
     run.cut(lagging)
-    run.run(until=lambda: regular.merged_round >= 6)
+    run.run(until=lambda: regular.merged_round >= 3 + missed)
     base_round = lagging.engine.replica.position.round
     run.connect(lagging)
     run.deliver_up(lagging)
     stream = lagging.stream
     assert stream is not None
     catch_up = next(m for m in stream.outbox if isinstance(m, CatchUp))
-    assert catch_up.full is full
+    assert (bool(catch_up.num_replayed), bool(catch_up.stale)) == (replays, not replays)
+    if selection is SelectionKind.RANGE:
+        assert count_values(catch_up.stale) == 4 * (catch_up.position.round - base_round)
     assert catch_up.base_round == base_round
     # Rounds continue while the catch-up messages are still queued for the worker.
     before = regular.merged_round
@@ -191,15 +202,13 @@ def test_absence_longer_than_the_history_requires_a_full_snapshot(monkeypatch: p
     run.connect(lagging)
     run.deliver_up(lagging)
     assert lagging.stream is not None
-    assert next(m for m in lagging.stream.outbox if isinstance(m, CatchUp)).full
+    assert next(m for m in lagging.stream.outbox if isinstance(m, CatchUp)).stale == (Block(0, lagging.live.size),)
     run.drain(lagging)
     run.check()
 
 
 def test_repeatedly_interrupted_catch_up_completes() -> None:
-    run = make_cluster(
-        2, sizes=TransferSizes(snapshot_chunk_size=5, max_partial_catch_up=0), density=0.3, local_steps=1, rounds=20
-    )
+    run = make_cluster(2, sizes=TransferSizes(snapshot_chunk_size=5), density=0.3, local_steps=1, rounds=20)
     lagging, regular = run.workers
     run.run(until=lambda: lagging.merged_round >= 2)
     for _ in range(6):
@@ -325,16 +334,19 @@ def queued_catch_up_messages(run: Cluster, name: str) -> list[SnapshotChunk | Ca
 
 
 @pytest.mark.parametrize("buffer_size", [0, 3])
-@pytest.mark.parametrize("chunks", [1, 3, 7])
-def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer_size: int) -> None:
-    """Rounds commit before and after the disconnection. Their changes to the received values are sent first."""
+@pytest.mark.parametrize("chunks", [4, 7])
+@pytest.mark.parametrize("selection", [SelectionKind.RANDOM, SelectionKind.RANGE, SelectionKind.TOPK])
+def test_interrupted_snapshot_transfer_keeps_its_blocks(
+    chunks: int, buffer_size: int, selection: SelectionKind
+) -> None:
+    """Rounds commit before and after the disconnection. They are replayed, or their blocks are sent again."""
     run = Cluster(
         2,
-        RunConfig(seed=3, density=0.1, local_steps=1, overlap_steps=1, rounds=30, selection=SelectionKind.RANDOM),
+        RunConfig(seed=3, density=0.1, local_steps=1, overlap_steps=1, rounds=30, selection=selection),
         num_parameters=40,
         buffer_size=buffer_size,
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
-        sizes=TransferSizes(snapshot_chunk_size=5, max_snapshot_growth=1),
+        sizes=with_log(TransferSizes(snapshot_chunk_size=5, max_snapshot_growth=1), 2),
     )
     regular, joiner = run.workers
     run.connect(regular)
@@ -362,13 +374,11 @@ def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer
     run_rounds(2)
     run.connect(joiner)
     run.deliver_up(joiner)
-    catch_up, *values = queued_catch_up_messages(run, "w1")
+    catch_up = queued_catch_up_messages(run, "w1")[0]
     assert isinstance(catch_up, CatchUp)
-    assert catch_up.full
-    assert catch_up.resume_offset >= 5 * chunks
-    assert len(catch_up.plans) in (2, 3, 4)
-    offsets = [v.offset for v in values if isinstance(v, SnapshotChunk) and v.total == 40 + buffer_size]
-    assert offsets[0] == catch_up.resume_offset
+    assert catch_up.resumes
+    num_changed = 0 if catch_up.num_replayed else 4 * 4 + buffer_size
+    assert count_values(catch_up.stale) <= 40 + buffer_size - 5 * chunks + num_changed
     run.drain(joiner)
     assert joiner.engine.replica.position == run.machine.replica.position  # type: ignore[union-attr]
     np.testing.assert_array_equal(joiner.engine.replica.vector, run.machine.replica.vector)  # type: ignore[union-attr]
@@ -386,15 +396,14 @@ def test_snapshot_transfers_resume_in_random_schedules(kill: float, monkeypatch:
         cut=0.01, cuts=30, kill=kill, joiners=3, backlog=3, density=(0.05, 0.1), rounds=20, sizes=sizes
     )
     resumed = 0
-    resume_transfer = server_feeds.resume_transfer
+    begin = IncomingSnapshot.begin
 
-    def counting_resume(*args: Any) -> Any:
+    def counting_begin(snapshot: IncomingSnapshot, catch_up: CatchUp) -> None:
         nonlocal resumed
-        result = resume_transfer(*args)
-        resumed += result[0].resume_offset > 0
-        return result
+        resumed += catch_up.resumes
+        begin(snapshot, catch_up)
 
-    monkeypatch.setattr(server_feeds, "resume_transfer", counting_resume)
+    monkeypatch.setattr(IncomingSnapshot, "begin", counting_begin)
     for seed in range(12):
         chaos.run(seed)
     assert resumed >= 5
@@ -414,7 +423,8 @@ def server_with_loading_worker() -> ScriptedServer:
     ).start(1)
     server.contribute(1)
     server.hello(2)
-    assert server.member(2).replication.transfer is None
+    while server.member(2).replication.transfer is not None:
+        server.drained(2)
     return server
 
 

@@ -12,7 +12,7 @@ from cluster import Cluster, SimWorker
 from random_schedules import RandomSchedule
 from recovery_scenarios import replica_report
 from scripted_server import ScriptedServer
-from small_sizes import SMALL
+from small_sizes import SMALL, with_log
 
 from loscar._sync import communicator
 from loscar_core.compression.dtypes import WireDtype
@@ -232,8 +232,8 @@ def commit_rounds(run: Cluster, worker: SimWorker, count: int) -> None:
 @pytest.mark.parametrize(
     ("selection", "missed", "per_stream", "becomes_straggler"),
     [
-        pytest.param(SelectionKind.SWEEP, 9, 0, False, id="partial catch-up"),
-        pytest.param(SelectionKind.SWEEP, 9, 1, True, id="partial catch-up during rounds"),
+        pytest.param(SelectionKind.SWEEP, 9, 0, False, id="replay"),
+        pytest.param(SelectionKind.SWEEP, 9, 1, True, id="replay during rounds"),
         pytest.param(SelectionKind.SWEEP, 12, 11, True, id="too many rounds between streams", marks=pytest.mark.slow),
         pytest.param(SelectionKind.SWEEP, 12, 1, False, id="full snapshot during rounds"),
         pytest.param(SelectionKind.TOPK, 1, 1, False, id="top-k"),
@@ -243,7 +243,7 @@ def test_catch_up_completes_over_short_streams(
     selection: SelectionKind, missed: int, per_stream: int, becomes_straggler: bool
 ) -> None:
     config = RunConfig(seed=5, density=0.05, selection=selection, wire_dtype=WireDtype.FLOAT32)
-    run = Cluster(2, config, num_parameters=80, buffer_size=12, sizes=replace(TINY, max_partial_catch_up=40))
+    run = Cluster(2, config, num_parameters=80, buffer_size=12, sizes=with_log(TINY, 2))
     run.connect_all()
     regular, absent = run.workers
     run.run(until=lambda: absent.merged_round >= 2)

@@ -23,11 +23,7 @@ def test_worker_does_not_report_the_checksum_of_a_partly_overwritten_model() -> 
     other.engine.replica = type(other.engine.replica).initial(other.live.copy(), other.buffers)
     initial_checksum = other.engine.make_hello().vector_checksum
     run.connect_all()
-    run.run(
-        until=lambda: (
-            other.engine.snapshot_receiver.incoming is not None and other.engine.snapshot_receiver.incoming.filled == 20
-        )
-    )
+    run.run(until=lambda: other.engine.snapshot is not None and other.engine.snapshot.offset == 20)
     assert other.engine.make_hello().vector_checksum != initial_checksum
 
 

@@ -1,9 +1,8 @@
-"""Tests of the catch-up of very large models, which replays the missed aggregates instead of sending values."""
+"""Tests of catch-ups that replay the missed aggregates from the server's log instead of sending values."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -15,16 +14,17 @@ from small_sizes import SMALL
 from loscar._sync import communicator
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, ServerMessage, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.replication.aggregate_log import AggregateLog
-from loscar_core.worker.catch_up import SnapshotReceiver
+from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.effects import CatchUpUpdate, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 SIZE, SWEEP_LENGTH = 1 << 13, 16
-SIZES = TransferSizes(max_partial_catch_up=0, memory=MemoryLimits(very_large_model_size=1))
+SIZES = TransferSizes(memory=MemoryLimits(large_model_size=1 << 10, very_large_model_size=1))
 
 
 class AbsentWorker:
@@ -38,6 +38,7 @@ class AbsentWorker:
         )
         self.peer = 2
         server.send(self.peer, self.engine.make_hello())
+        server.drained(self.peer)
         self.run_rounds(3)
         self.receive(server.sent.pop(self.peer))
         server.drop(self.peer)
@@ -83,8 +84,8 @@ def test_missed_rounds_cost_only_their_aggregates(num_missed: int, selection: Se
 
 def test_absence_longer_than_the_log_requires_a_full_snapshot() -> None:
     [catch_up] = [message for message in AbsentWorker(SWEEP_LENGTH + 1).reconnect() if isinstance(message, CatchUp)]
-    assert catch_up.full
-    assert not catch_up.replay
+    assert catch_up.stale == (Block(0, SIZE),)
+    assert not catch_up.num_replayed
 
 
 def test_interrupted_replay_leaves_the_replica_intact() -> None:
@@ -115,18 +116,19 @@ def test_interrupted_replay_resumes_while_rounds_continue(selection: SelectionKi
     worker.assert_in_sync()
 
 
-@pytest.mark.parametrize("fault", ["no plans", "gap", "too many coordinates", "skipped round", "snapshot values"])
+@pytest.mark.parametrize("fault", ["no rounds", "gap", "too many coordinates", "skipped round", "snapshot values"])
 def test_malformed_replay_is_rejected(fault: str) -> None:
     worker = AbsentWorker(3)
     messages = worker.reconnect()
     index, catch_up = next((i, message) for i, message in enumerate(messages) if isinstance(message, CatchUp))
-    first, second, third = catch_up.plans
+    *_, first, second, third = catch_up.recent_rounds
+    too_large = replace(first, plan=replace(first.plan, count=SIZE + 1))
     faulty: dict[str, list[ServerMessage]] = {
-        "no plans": [replace(catch_up, plans=())],
-        "gap": [replace(catch_up, plans=(first, third))],
-        "too many coordinates": [replace(catch_up, plans=(replace(first, count=SIZE + 1), second, third))],
+        "no rounds": [replace(catch_up, recent_rounds=())],
+        "gap": [replace(catch_up, recent_rounds=(first, third))],
+        "too many coordinates": [replace(catch_up, recent_rounds=(too_large, second, third)), messages[index + 1]],
         "skipped round": [catch_up, messages[index + 2]],
-        "snapshot values": [catch_up, SnapshotChunk(SnapshotKind.CATCH_UP, 0, 3 * first.count, bytes(4))],
+        "snapshot values": [catch_up, SnapshotChunk(SnapshotKind.CATCH_UP, 0, SIZE, bytes(4))],
     }
     worker.receive(messages[:index])
     with pytest.raises(MalformedMessageError):
@@ -135,7 +137,7 @@ def test_malformed_replay_is_rejected(fault: str) -> None:
 
 def test_aggregate_log_returns_the_latest_rounds_that_fit() -> None:
     rng = np.random.default_rng(0)
-    log = AggregateLog(100, lambda _: None)
+    log = AggregateLog(50, MemoryLimits(), lambda _: None)
     kept: list[AggregateChunk] = []
     for round_ in range(1, 200):
         chunks = [
@@ -146,8 +148,10 @@ def test_aggregate_log_returns_the_latest_rounds_that_fit() -> None:
         kept += chunks
         while sum(len(chunk.values) + len(chunk.indices) for chunk in kept) > 100:
             del kept[:2]
-        assert log.first_round == (kept[0].round if kept else None)
-        assert list(log.chunks_after(0)) == kept
+        after = round_ - len(kept) // 2
+        assert log.num_bytes(after, round_) == sum(len(chunk.values) + len(chunk.indices) for chunk in kept)
+        assert log.num_bytes(after - 1, round_) is None
+        assert list(log.chunks(0, round_)) == kept
 
 
 @pytest.mark.slow
@@ -159,14 +163,14 @@ def test_invariants_hold_with_replays_in_random_schedules(
     monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
     sizes = replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1, aggregate_log_fraction=3))
     num_replays = 0
-    begin = SnapshotReceiver.begin
+    begin = IncomingSnapshot.begin
 
-    def counting_begin(receiver: SnapshotReceiver, catch_up: CatchUp, *args: Any, **kwargs: Any) -> Any:
+    def counting_begin(snapshot: IncomingSnapshot, catch_up: CatchUp) -> None:
         nonlocal num_replays
-        num_replays += catch_up.replay
-        return begin(receiver, catch_up, *args, **kwargs)
+        num_replays += catch_up.num_replayed > 0
+        begin(snapshot, catch_up)
 
-    monkeypatch.setattr(SnapshotReceiver, "begin", counting_begin)
+    monkeypatch.setattr(IncomingSnapshot, "begin", counting_begin)
     schedule = RandomSchedule(cut=0.01, cuts=30, kill=0.0005, joiners=2, backlog=3, rounds=12, sizes=sizes)
     for seed in range(3):
         replace(schedule, selections=(selection,)).run(seed)

@@ -8,6 +8,7 @@ from cluster import Cluster, SimWorker
 from scripted_server import ScriptedServer
 
 from loscar_core.errors import ReplicaDivergedError
+from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import CatchUp, ResyncRequest
 from loscar_core.server import effects as fx
@@ -95,7 +96,7 @@ def test_interrupted_resync_is_repeated_on_the_next_stream(when: str) -> None:
     run.connect(victim)
     run.deliver_up(victim)
     assert victim.stream is not None
-    assert next(m for m in victim.stream.outbox if isinstance(m, CatchUp)).full
+    assert next(m for m in victim.stream.outbox if isinstance(m, CatchUp)).stale == (Block(0, victim.live.size),)
     for _ in range(3):
         one_round(run)
     assert run.machine.replica is not None

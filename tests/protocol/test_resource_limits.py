@@ -9,6 +9,7 @@ import pytest
 from scripted_server import ScriptedServer, incarnation, layout
 
 from loscar_core.errors import ModelMismatchError, RejectedError
+from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, Ready, ResyncRequest, Welcome
 from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.protocol.term_history import Position, TermHistory
@@ -69,7 +70,7 @@ def test_repeated_resync_requests_queue_one_snapshot() -> None:
     assert len(server.logged(fx.LogLine)) < 10
     server.drained(2)
     [_, catch_up] = server.received(2, CatchUp)[-2:]
-    assert catch_up.full
+    assert catch_up.stale == (Block(0, server.vector.size),)
     assert 2 not in server.closed
     server.send(2, Ready(server.position))
     server.contribute(1)

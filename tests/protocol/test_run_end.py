@@ -94,7 +94,6 @@ def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None
         max_bucket_size=8,
         min_bucket_size=4,
         alignment=4,
-        max_partial_catch_up=10,
         memory=MemoryLimits(large_model_size=10),
     )
     run = UnstableLinks(161, sizes=sizes, wire_dtype=WireDtype.FLOAT32)

@@ -14,6 +14,7 @@ from slow_link import FAST_S, LEASE_S, SLOW_S, ConstantSteps, SlowLink
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
@@ -108,7 +109,7 @@ def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
         while stream.up:
             run.deliver_up(run.slow_worker)
         catch_ups = [m for m in stream.down if isinstance(m, CatchUp)]
-        assert [m.full for m in catch_ups] == [False]
+        assert [count_values(m.stale) < initial.size for m in catch_ups] == [True]
         assert run.member(run.slow_worker).state is MemberState.STRAGGLER
         run.run_for(run.random.random() * 3 * SLOW_S)
     assert num_interrupted

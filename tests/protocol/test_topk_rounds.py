@@ -35,7 +35,7 @@ from loscar_core.protocol.messages import (
     Commit,
     Contribution,
 )
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan, missed_coordinates, plan_round
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, plan_round
 from loscar_core.protocol.topk_chunks import SparseBucket
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
@@ -326,13 +326,6 @@ def test_full_density_needs_no_indices() -> None:
     assert few.indexer(0, D) == slice(0, D)
 
 
-def test_missed_coordinates_are_unknown_after_a_top_k_round() -> None:
-    top_k_plan = RoundPlan(2, RoundKind.TRAIN, SelectionKind.TOPK, 1, WireDtype.FLOAT32)
-    shared_plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 1, WireDtype.FLOAT32)
-    assert missed_coordinates(0, 1000, (shared_plan, top_k_plan), SIZES) is None
-    assert missed_coordinates(0, 1000, (shared_plan,), SIZES) is not None
-
-
 # --- The worker ---------------------------------------------------------------------------------------------
 
 
@@ -481,7 +474,7 @@ def test_update_reports_the_coordinates_whose_progress_was_sent() -> None:
         first.live[:] = first.engine.replica.vector
 
 
-def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
+def test_worker_that_missed_a_top_k_round_gets_it_from_the_log() -> None:
     run = cluster_of(3)
     absent = run.workers[2]
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 2)
@@ -493,7 +486,7 @@ def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
         run.deliver_up(absent)
     assert absent.stream is not None
     [catch_up] = [m for m in absent.stream.down if isinstance(m, CatchUp)]
-    assert not catch_up.full  # The worker has missed no round.
+    assert catch_up.is_empty  # The worker has missed no round.
     run.cut(absent)
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round > last_round)
     run.connect(absent)
@@ -501,7 +494,7 @@ def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
         run.deliver_up(absent)
     assert absent.stream is not None
     [catch_up] = [m for m in absent.stream.down if isinstance(m, CatchUp)]
-    assert catch_up.full
+    assert catch_up.num_replayed
     run.run()
     run.check_end()
 

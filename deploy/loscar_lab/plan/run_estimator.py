@@ -288,7 +288,6 @@ def _simulate(
     sizes = replace(
         defaults,
         max_bucket_size=bucket_size,
-        max_partial_catch_up=defaults.max_partial_catch_up * proxy_size // size,
         memory=replace(
             defaults.memory,
             large_model_size=large_model_size,

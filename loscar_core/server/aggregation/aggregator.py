@@ -12,6 +12,7 @@ from loscar_core.protocol.round_plan import RoundPlan, make_end_of_run_plan
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.replication.aggregate_log import AggregateLog
 
 
 class Aggregator:
@@ -23,6 +24,7 @@ class Aggregator:
         replica: The global model to start from. It is not copied.
 
     Attributes:
+        log: The aggregates of the latest rounds, for workers that have missed them.
         tuner: Chooses the density, the wire dtype and the pause of regular rounds.
         open_round: The open round; None before the first round and after the last.
         opened_s: Time on the server's clock when that round opened.
@@ -35,6 +37,7 @@ class Aggregator:
         self.replica = replica
         self.config = config
         self.limits = limits
+        self.log = AggregateLog(replica.vector.size, limits.sizes.memory, limits.file_allocator)
         self.open_round: RoundAccumulator | None = None
         self.opened_s = self.pause_end_s = 0.0
         self.ended = False

@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from loscar_core.backports import StrEnum
+from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import AggregateChunk, Heartbeat, Hello, PartialSnapshot, WorkerReport
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.protocol.worker_identity import worker_id_of
-from loscar_core.selection.selectors import Indices
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.autotune import WorkerSpeedEstimator
 from loscar_core.server.config import ServerLimits
@@ -118,24 +118,15 @@ class SnapshotTransfer:
     """The progress of sending values of the global model to a member.
 
     Attributes:
-        indices: Coordinates to send, or None for the full model.
-        total: Number of values to send, including buffers.
-        chunk_size: Base number of values per message.
-        offset: Number of values already handed to the transport.
-        growth: Multiple of `chunk_size` that is handed to the transport at a time.
-        last_sent_s: Server time at which the member's empty outbox was last refilled.
-        first_chunk_size: If not 0, chunks begin at this size and grow with `num_sent`, because the stream may be cut.
-        num_sent: Number of values handed to the current stream.
+        stale: The blocks that have yet to be queued.
+        batch_size: Number of values that are queued at a time. It begins small, because a message that the end of a
+            stream interrupts is lost entirely.
+        last_sent_s: Server time at which the last batch was queued.
     """
 
-    indices: Indices | None
-    total: int
-    chunk_size: int
-    offset: int = 0
-    growth: int = 1
+    stale: Blocks
+    batch_size: int
     last_sent_s: float = -math.inf
-    first_chunk_size: int = 0
-    num_sent: int = 0
 
 
 @dataclass(slots=True)
@@ -146,8 +137,7 @@ class ReplicationProgress:
         state: The data that is being sent.
         transfer: The snapshot in progress. It is set exactly in the state `SENDING_SNAPSHOT`.
         sent_round: Last round whose commit was queued for the member; 0 if it needs a full snapshot.
-        partial_snapshot: Prefix that the member holds of an interrupted catch-up.
-        chunk_size: Reduced number of values per snapshot message after a transfer fell behind; 0 for the default.
+        partial_snapshot: What the member holds of an interrupted catch-up.
         chunk_bytes: Largest message size that suits the member's link.
         backlog_rounds: Number of rounds committed since the outbox was last empty.
         backlog_bytes: Size of the aggregates of those rounds.
@@ -163,7 +153,6 @@ class ReplicationProgress:
     transfer: SnapshotTransfer | None = None
     sent_round: int = 0
     partial_snapshot: PartialSnapshot | None = None
-    chunk_size: int = 0
     chunk_bytes: int = TransferSizes().message_bytes
     backlog_rounds: int = 0
     backlog_bytes: int = 0
@@ -227,7 +216,7 @@ class MemberStats:
     overlap_steps: int = 0
     num_cuts: int = 0
     is_download_stalled: bool = False
-    _partial_snapshot: PartialSnapshot | None = None
+    _download_remaining: tuple[int, int] | None = None
     _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     @property
@@ -242,6 +231,8 @@ class MemberStats:
         self._latencies_s = previous._latencies_s
         self.latency_s = previous.latency_s
         self.recent_latency_s = previous.recent_latency_s
+        self.is_download_stalled = previous.is_download_stalled
+        self._download_remaining = previous._download_remaining
 
     def continue_after_cut(self, previous: MemberStats) -> None:
         """Take over all measurements of a stream that was cut, because streams may be too short to repeat them."""
@@ -250,9 +241,13 @@ class MemberStats:
         self.rounds_missed = previous.rounds_missed
         self.report = previous.report
         self.speed = previous.speed
-        before, after = previous._partial_snapshot, self._partial_snapshot
-        if before is not None and after is not None:
-            self.is_download_stalled = previous.is_download_stalled or after.filled <= before.filled
+
+    def record_interrupted_download(self, num_stale_values: int, num_missed_rounds: int) -> None:
+        """Record what a reconnected worker still lacks of its catch-up, and whether that is less than the last time."""
+        remaining = num_stale_values, num_missed_rounds
+        if self._download_remaining is not None and remaining >= self._download_remaining:
+            self.is_download_stalled = True
+        self._download_remaining = remaining
 
     def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None, now: float) -> None:
         """Store a worker's heartbeat. Its staleness is measured against `committed_round`, unless that is None."""
@@ -308,7 +303,7 @@ class Member:
         self.incarnation = self.hello.incarnation
         self.worker_id = worker_id_of(self.incarnation)
         self.stats.joined_s = self.last_seen_s
-        self.replication.partial_snapshot = self.stats._partial_snapshot = self.hello.partial_snapshot
+        self.replication.partial_snapshot = self.hello.partial_snapshot
 
     @property
     def is_first_and_local(self) -> bool:
@@ -413,26 +408,21 @@ class Member:
         """Record that the worker has loaded the model values that it lacked, and is now at `round_`."""
         self.stats.merged_round = round_
         self.stats.is_download_stalled = False
-        self.stats._partial_snapshot = None
+        self.stats._download_remaining = None
         self.replication.snapshot_acked = True
 
     def become_ready(self) -> None:
         self._set_replication(ReplicationState.READY)
-        self.replication.chunk_size = 0
 
-    def pause_streaming(self, replica: GlobalModelReplica, min_chunk_size: int) -> None:
+    def pause_streaming(self, replica: GlobalModelReplica) -> None:
         """Stop sending rounds to a worker that cannot keep up. It gets what it missed once its send queue is empty.
 
         Args:
-            replica: The server's global model, whose term and round are recorded if a model transfer is interrupted.
-            min_chunk_size: Lower bound of the number of values per message when that transfer resumes.
+            replica: The server's global model, whose position is recorded if a catch-up is interrupted.
         """
         progress = self.replication
-        if (transfer := progress.transfer) is not None:
-            # Even the snapshot fell behind. With smaller chunks, fewer commits are queued between two of them.
-            progress.chunk_size = max(min_chunk_size, transfer.chunk_size // 4)
-            num_sent = min(transfer.offset, replica.vector.size)
-            progress.partial_snapshot = PartialSnapshot(replica.position, replica.digest, num_sent)
+        if progress.transfer is not None:
+            progress.partial_snapshot = PartialSnapshot(replica.position, replica.digest, progress.transfer.stale)
             progress.sent_round = 0
         self._stop_streaming()
 

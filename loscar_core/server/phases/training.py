@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 import numpy as np
 
 from loscar_core.errors import DivergedError, LoscarError
+from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, ResyncRequest, WorkerMessage
@@ -174,8 +175,11 @@ class Training(PhaseHandler):
             # However long the worker was away, it has progress for which the final round must wait.
             self.aggregator.disconnected.add(member.worker_id, member.name, member.hello.position.round, self.now)
         self.aggregator.on_member_joined(member)
-        if member.stats.is_download_stalled and member.straggler_aggregator is None:
-            self._freeze_model_for(member)
+        if (partial := hello.partial_snapshot) is not None and member.straggler_aggregator is None:
+            num_missed_rounds = self.aggregator.replica.position.round - partial.position.round
+            member.stats.record_interrupted_download(count_values(partial.stale), num_missed_rounds)
+            if member.stats.is_download_stalled:
+                self._freeze_model_for(member)
         self.server.emit(*self._catch_up.on_join(member, hello, self.now))
 
     def _freeze_model_for(self, member: Member) -> None:
@@ -211,7 +215,7 @@ class Training(PhaseHandler):
         )
 
     def on_outbox_empty(self, member: Member) -> None:
-        snapshot_fell_behind = member.replication.chunk_size and not member.is_streaming
+        snapshot_fell_behind = member.replication.partial_snapshot is not None and not member.is_streaming
         if snapshot_fell_behind and member.straggler_aggregator is None and not self.aggregator.ended:
             self._demote(member)  # Its link cannot carry a snapshot in addition to the rounds.
         self.server.emit(*self._catch_up.on_outbox_empty(member, self.now))
@@ -376,7 +380,7 @@ class Training(PhaseHandler):
     def _promote(self, straggler: StragglerAggregator) -> None:
         """Return a straggler to the synchronous rounds, and send it the global model."""
         self.stragglers.promote_to_sync_rounds(straggler.member, self.now)
-        self.server.emit(*self._catch_up.send_full_snapshot(straggler.member, self.now))
+        self.server.emit(*self._catch_up.catch_up(straggler.member, self.now))
 
     def _promote_all(self) -> None:
         """Return all connected stragglers to the synchronous rounds, and forget the disconnected stragglers."""

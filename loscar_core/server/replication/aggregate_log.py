@@ -1,7 +1,7 @@
 """Keeps the encoded aggregates of the latest rounds, so that a worker that missed them needs no snapshot.
 
 An encoded aggregate has one to eight bits per coordinate, where a snapshot has 32. The payloads are copied into a ring
-buffer of fixed size, which is a memory-mapped file if the disk has space.
+buffer of fixed size, which for a large model is a memory-mapped file if the disk has space.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.messages import AggregateChunk
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS
-from loscar_core.units import ceil_div
+from loscar_core.protocol.transfer_sizes import MemoryLimits
 
 
 class _LoggedChunk(NamedTuple):
@@ -31,6 +31,7 @@ class _LoggedRound:
 
     number: int
     start: int
+    num_bytes: int
     chunks: list[_LoggedChunk]
 
 
@@ -38,21 +39,20 @@ class AggregateLog:
     """The encoded aggregates of the latest consecutive rounds, within a fixed number of bytes.
 
     Args:
-        capacity_bytes: Size of the ring buffer. With 0, no round is kept.
+        num_parameters: Size of the model. The log is half as large, but for a large model it grows only with
+            `limits.aggregate_log_fraction`.
         file_allocator: Returns a file-backed float32 array with the given number of values, or None to use memory.
     """
 
-    def __init__(self, capacity_bytes: int, file_allocator: Callable[[int], Floats | None]) -> None:
-        size = ceil_div(capacity_bytes, 4)
-        in_file = file_allocator(size) if size else None
+    def __init__(
+        self, num_parameters: int, limits: MemoryLimits, file_allocator: Callable[[int], Floats | None]
+    ) -> None:
+        size = min(num_parameters // 2, limits.large_model_size)
+        size = max(size, int(limits.aggregate_log_fraction * num_parameters))
+        in_file = file_allocator(size) if num_parameters > limits.large_model_size else None
         self._ring = as_bytes(np.empty(size, np.float32) if in_file is None else in_file)
         self._num_written = 0
         self._rounds: deque[_LoggedRound] = deque(maxlen=HISTORY_ROUNDS)
-
-    @property
-    def first_round(self) -> int | None:
-        """Number of the oldest round in the log, or None if the log is empty."""
-        return self._rounds[0].number if self._rounds else None
 
     def append(self, round_: int, chunks: Sequence[AggregateChunk]) -> None:
         """Store the aggregate of the round that was just committed, and drop the oldest rounds to make room."""
@@ -67,15 +67,20 @@ class AggregateLog:
             _LoggedChunk(replace(chunk, values=b"", indices=b""), len(chunk.values), len(chunk.indices))
             for chunk in chunks
         ]
-        self._rounds.append(_LoggedRound(round_, self._num_written, headers))
+        self._rounds.append(_LoggedRound(round_, self._num_written, num_bytes, headers))
         for chunk in chunks:
             self._write(memoryview(chunk.values))
             self._write(memoryview(chunk.indices))
 
-    def chunks_after(self, round_: int) -> Iterator[AggregateChunk]:
-        """Yield the messages of all logged rounds after `round_`. They do not share memory with the log."""
+    def num_bytes(self, after: int, until: int) -> int | None:
+        """Return the payload bytes of the rounds `after + 1` to `until`, or None if the log lacks any of them."""
+        sizes = [logged.num_bytes for logged in self._rounds if after < logged.number <= until]
+        return sum(sizes) if len(sizes) == until - after else None
+
+    def chunks(self, after: int, until: int) -> Iterator[AggregateChunk]:
+        """Yield the messages of the rounds `after + 1` to `until`. They do not share memory with the log."""
         for logged in self._rounds:
-            if logged.number <= round_:
+            if not after < logged.number <= until:
                 continue
             start = logged.start
             for header, values_bytes, indices_bytes in logged.chunks:

@@ -1,32 +1,35 @@
 """Brings the workers' replicas up to date, and streams the aggregates of new rounds to them.
 
-Both sides derive the coordinates of the missed rounds from their plans, and the server sends the current values of
-the global model at those coordinates. Sending values instead of missed aggregates needs no state per absent worker.
-For a very large model, the values of even one round are too many, so the server replays the missed rounds from its
-`AggregateLog` while that still has them.
+A worker holds the global model of an earlier round, or some blocks of it. There are two ways to catch up from there:
+
+1. The server replays the missed rounds from its `AggregateLog`, if that has them and if this takes fewer bytes.
+2. Otherwise, the blocks that those rounds have changed become stale.
+
+It then sends the stale blocks with their current values whenever the worker's outbox is empty. Rounds continue
+meanwhile, and the worker applies them to the blocks that it holds. The server keeps no state for an absent worker.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
-from loscar_core.errors import RoundMismatchError
-from loscar_core.protocol.global_model_replica import GlobalModelReplica, selection_offsets_within
+from loscar_core.errors import MalformedMessageError, RoundMismatchError
+from loscar_core.protocol.blocks import Block, Blocks, blocks_from, count_values, merge_blocks
+from loscar_core.protocol.global_model_replica import GlobalModelReplica, slice_indexer
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     AggregateChunk,
     CatchUp,
     Hello,
     OpenRound,
-    PartialSnapshot,
     ServerMessage,
     SnapshotChunk,
     SnapshotKind,
 )
-from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, missed_coordinates
-from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.protocol.transfer_sizes import MIN_MESSAGES_PER_STREAM, TransferSizes
+from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, ends_with_async_round
+from loscar_core.protocol.term_history import Position
+from loscar_core.selection.selectors import SelectionKind, coordinate_span
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer
@@ -35,132 +38,16 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 
 FAST_OUTBOX_DRAIN_S = 0.05
-"""If an outbox drains within this many seconds, the amount of snapshot data that is queued at a time doubles."""
+"""If an outbox drains within this many seconds, the number of values that are queued at a time doubles."""
 
 MAX_CHUNK_GROWTH_FACTOR = 4
-"""Largest factor by which a snapshot message grows. Beyond it, several messages are queued at a time."""
+"""Largest multiple of `snapshot_chunk_size` in one message. Beyond it, several messages are queued at a time."""
 
 MAX_BACKLOG_FRACTION = 1 / 8
 """Fraction of the model's bytes that may be queued for a member if the memory policy avoids snapshots.
 
 Loading a very large snapshot takes several rounds, so with a smaller backlog every snapshot would cause another one.
 """
-
-
-def plan_catch_up(
-    state: GlobalModelReplica,
-    seed: int,
-    sizes: TransferSizes,
-    term_history: TermHistory,
-    round_: int | None,
-    recent_plans: tuple[RoundPlan, ...] = (),
-    digests: Mapping[Position, int] | None = None,
-    chunk_size: int = 0,
-    first_logged_round: int | None = None,
-) -> tuple[CatchUp, SnapshotTransfer | None]:
-    """Determine which values a member needs to catch up with the global model `state`.
-
-    Args:
-        term_history: The first round of each term in the member's replica.
-        round_: Last round of the member's replica, or None to send the whole model.
-        recent_plans: Plans of the member's last rounds, some of which the run may have abandoned.
-        digests: Digests of the member's last rounds. The member gets the whole model unless they match the server's at
-            the last common round, since two servers may have used the same term. None skips this check.
-        chunk_size: Number of values per message; 0 for the default.
-        first_logged_round: Oldest round from which on the server can replay all aggregates; None if it has none.
-
-    Returns:
-        The catch-up message, and the transfer that follows it, or None if the member lacks no values or gets a replay.
-    """
-    base = 0
-    replay = False
-    plans = None
-    num_mutable = state.mutable_buffer_size
-    if round_ is not None:
-        base = state.term_history.last_common_round(state.position.round, term_history, round_)
-        shared = Position(state.term_history.term_of(base), base)
-        known = None if digests is None else digests.get(shared)
-        if digests is None or (known is not None and known == state.digest_at_position(shared)):
-            newer = state.history.plans_since(base, state.position.round)
-            abandoned = tuple(plan for plan in recent_plans if base < plan.round <= round_)
-            if newer is not None and len(abandoned) == round_ - base:
-                plans = abandoned + newer
-                num_mutable = None if abandoned else num_mutable
-                is_logged = first_logged_round is not None and first_logged_round <= base + 1
-                replay = is_logged and bool(newer) and not abandoned
-    indices = None if replay else missed_coordinates(seed, state.vector.size, plans, sizes)
-    full = indices is None and not replay
-    num_buffer_values = state.buffers.size if full or num_mutable is None else num_mutable
-    announcement = CatchUp(
-        position=state.position,
-        digest=state.digest,
-        term_history=state.term_history,
-        base_round=base,
-        plans=() if full or plans is None else plans,
-        full=full,
-        inclusion=state.inclusion.entries(),
-        recent_rounds=state.history.last(NUM_RECENT_ROUNDS),
-        members=state.members,
-        steps=state.steps,
-        buffers=0 if full or replay or not plans else num_buffer_values,
-        replay=replay,
-    )
-    if plans == () or replay:
-        return announcement, None
-    size = state.vector.size if indices is None else indices.size
-    return announcement, SnapshotTransfer(indices, size + num_buffer_values, chunk_size or sizes.snapshot_chunk_size)
-
-
-def resume_transfer(
-    state: GlobalModelReplica,
-    seed: int,
-    sizes: TransferSizes,
-    catch_up: CatchUp,
-    transfer: SnapshotTransfer | None,
-    partial_snapshot: PartialSnapshot,
-) -> tuple[CatchUp, SnapshotTransfer | None, SnapshotTransfer | None]:
-    """Continue an interrupted catch-up from the worker's offset, if few values before it have changed since.
-
-    Returns:
-        The updated announcement, the remaining transfer, and a transfer of the changed values in the prefix (or
-            None), which must be sent first and at once.
-    """
-    unchanged = catch_up, transfer, None
-    filled, num_parameters = partial_snapshot.filled, state.vector.size
-    is_sparse = not (catch_up.full or catch_up.replay)
-    is_same_kind = (partial_snapshot.sparse, partial_snapshot.replay) == (is_sparse, catch_up.replay)
-    if not (filled and is_same_kind) or state.digest_at_position(partial_snapshot.position) != partial_snapshot.digest:
-        return unchanged
-    if catch_up.replay:
-        return (replace(catch_up, resume_offset=filled), None, None) if filled < len(catch_up.plans) else unchanged
-    newer = state.history.plans_since(partial_snapshot.position.round, state.position.round)
-    if transfer is None or newer is None or (newer and is_sparse):
-        return unchanged
-    offset = min(filled, num_parameters) if newer else filled  # The newer rounds may have changed the buffers.
-    indices = missed_coordinates(seed, num_parameters, newer, sizes)
-    if indices is None or offset >= transfer.total:
-        return unchanged
-    # Rounds committed since then changed part of the prefix. Those values go first, because the next commit assumes
-    # that the prefix is current.
-    patch = indices[indices < offset]
-    resumed = replace(catch_up, plans=catch_up.plans if is_sparse else newer, resume_offset=offset)
-    patch_transfer = replace(transfer, indices=patch, total=patch.size) if patch.size else None
-    return resumed, replace(transfer, offset=offset), patch_transfer
-
-
-def next_snapshot_chunk(state: GlobalModelReplica, transfer: SnapshotTransfer) -> SnapshotChunk:
-    """Return the next chunk of a model transfer, with the global model's current values, and advance the transfer."""
-    size = transfer.chunk_size * min(MAX_CHUNK_GROWTH_FACTOR, transfer.growth)
-    if transfer.first_chunk_size:
-        size = min(size, max(transfer.first_chunk_size, transfer.num_sent // MIN_MESSAGES_PER_STREAM))
-    stop = min(transfer.offset + size, transfer.total)
-    values = state.snapshot_values(transfer.indices, transfer.offset, stop)
-    chunk = SnapshotChunk(
-        SnapshotKind.CATCH_UP, transfer.offset, transfer.total, values.astype("<f4", copy=False).tobytes()
-    )
-    transfer.num_sent += values.size
-    transfer.offset = stop
-    return chunk
 
 
 class CatchUpSender:
@@ -176,11 +63,13 @@ class CatchUpSender:
         self._aggregator = aggregator
         self._clock = clock
         self._members = aggregator.members
-        self._config = aggregator.config
         self._limits = aggregator.limits
         self._sizes = aggregator.limits.sizes
         self._avoids_snapshots = aggregator.memory_policy.avoids_snapshots
-        self._log = AggregateLog(aggregator.memory_policy.aggregate_log_bytes, aggregator.limits.file_allocator)
+        self._min_batch_size = min(self._sizes.min_snapshot_chunk_size, self._sizes.snapshot_chunk_size)
+        self._num_values = aggregator.replica.vector.size + aggregator.replica.buffers.size
+
+    # --- The beginning of a catch-up ------------------------------------------------------------------------
 
     def on_join(self, member: Member, hello: Hello, now: float) -> list[ServerEffect]:
         """Return the effects that catch up a joining worker.
@@ -192,107 +81,94 @@ class CatchUpSender:
         worker_round = hello.position.round
         if worker_round == 0:
             # Before the first commit, a new worker with the initial model lacks nothing.
-            is_initial = state.position.round == 0
-            has_same_model = is_initial and hello.vector_checksum == state.digest
-            return self._catch_up(member, now, TermHistory(), 0 if has_same_model else None)
-        shared = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
-        if worker_round > state.position.round and not shared:
+            has_same_model = state.position.round == 0 and hello.vector_checksum == state.digest
+            return self.catch_up(member, now, is_usable=has_same_model)
+        base_round = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
+        if worker_round > state.position.round and not base_round:
             # Catching this worker up would replace its run with one that has barely started.
             raise RoundMismatchError(
                 f"{member.name} holds round {worker_round} of this run, but the run was restarted here and is in round "
                 f"{state.position.round}: restart this server to recover the older state"
             )
-        known = state.digest_at_position(hello.position)
-        if known is not None and known != hello.digest:
-            notice = _report_differing_copy(member, hello.position.round)
-            return [notice, *self._catch_up(member, now, hello.term_history, None)]
+        if state.digest_at_position(hello.position) not in (None, hello.digest):
+            return [_report_differing_copy(member, worker_round), *self.catch_up(member, now)]
+        # Two servers may have used the same term, so only the digests show that the common round is the same.
+        base = Position(state.term_history.term_of(base_round), base_round)
         digests = {entry.position: entry.digest for entry in hello.recent_rounds} | {hello.position: hello.digest}
-        return self._catch_up(
-            member, now, hello.term_history, worker_round, tuple(entry.plan for entry in hello.recent_rounds), digests
-        )
+        abandoned = [entry.plan for entry in hello.recent_rounds if base_round < entry.plan.round <= worker_round]
+        has_same_base = base in digests and digests[base] == state.digest_at_position(base)
+        is_usable = has_same_base and len(abandoned) == worker_round - base_round
+        return self.catch_up(member, now, base_round, abandoned, is_usable=is_usable)
 
     def on_resync_request(self, member: Member, round_: int, now: float) -> list[ServerEffect]:
         """Resend the whole global model to a worker whose copy differs, or defer that if a resend is still queued."""
         if member.replication.resync_sent:
             member.require_resync()
             return []
-        effects = self._catch_up(member, now, TermHistory(), None)
+        effects = self.catch_up(member, now)
         member.replication.resync_sent = True
         return [_report_differing_copy(member, round_), *effects]
 
-    def on_outbox_empty(self, member: Member, now: float) -> list[ServerEffect]:
-        """Refill a worker's empty send queue with the next model chunks, or with what it missed while it was paused."""
-        member.replication.on_outbox_empty()
-        if (transfer := member.replication.transfer) is not None:
-            if now - transfer.last_sent_s < FAST_OUTBOX_DRAIN_S:
-                transfer.growth = min(self._sizes.max_snapshot_growth, 2 * transfer.growth)
-            else:  # Queue less, so that commits do not wait behind the snapshot.
-                transfer.growth = max(1, transfer.growth // 2)
-            transfer.last_sent_s = now
-            batches = range(max(1, transfer.growth // MAX_CHUNK_GROWTH_FACTOR))
-            return [
-                SendToPeers((member.peer,), message)
-                for _ in batches
-                for message in self._next_snapshot_messages(member, now)
-            ]
-        if member.is_streaming:
-            return []
-        # The paused member's replica is at `sent_round`.
-        term_history = self._aggregator.aggregator_for(member).replica.term_history.truncated(
-            member.replication.sent_round
-        )
-        return self._catch_up(member, now, term_history, member.replication.sent_round or None)
-
-    def send_full_snapshot(self, member: Member, now: float) -> list[ServerEffect]:
-        """Start sending a worker the whole global model. A straggler is sent the server's separate copy for it."""
-        return self._catch_up(member, now, TermHistory(), None)
-
-    def _catch_up(
+    def catch_up(
         self,
         member: Member,
         now: float,
-        term_history: TermHistory,
-        round_: int | None,
-        recent: tuple[RoundPlan, ...] = (),
-        digests: dict[Position, int] | None = None,
+        base_round: int = 0,
+        abandoned: Sequence[RoundPlan] = (),
+        *,
+        is_usable: bool = False,
     ) -> list[ServerEffect]:
-        """Start sending a worker the model values that it lacks, followed by the messages of the open round.
+        """Start sending a worker what it lacks, and the open round. A straggler is sent the server's copy for it.
 
-        `round_` is the worker's last round, or None to send the whole model.
+        Args:
+            base_round: Last round that the worker's replica has in common with the server's.
+            abandoned: Plans of the worker's rounds after `base_round`, which the run has abandoned.
+            is_usable: Whether the catch-up may build on the worker's replica. If not, it sends the whole model, unless
+                it can continue an interrupted catch-up.
         """
         aggregator = self._aggregator.aggregator_for(member)
-        state, seed, sizes = aggregator.replica, self._config.seed, self._sizes
-        patch = None
+        state = aggregator.replica
+        # A straggler's first rounds of its own follow the synchronous rounds before its demotion.
+        log = aggregator.log if ends_with_async_round(state.history.last(1)) else self._aggregator.log
+        partial = member.replication.partial_snapshot
+        if partial is not None and state.digest_at_position(partial.position) != partial.digest:
+            partial = None
+        everything = (Block(0, self._num_values),)
+        if partial is not None:
+            stale, num_replayed = self._plan(state, log, partial.position.round, partial.stale)
+        elif not is_usable:
+            stale, num_replayed = everything, 0
+        elif abandoned:
+            changed = [*self._changed_parameters(abandoned), Block(state.vector.size, self._num_values)]
+            stale, num_replayed = self._plan(state, None, base_round, changed)
+        else:
+            stale, num_replayed = self._plan(state, log, base_round, ())
+
+        num_recent = NUM_RECENT_ROUNDS
+        lost_round = self._aggregator.residual_lost_round
+        if lost_round > 0 and (rounds_since_loss := state.position.round - lost_round) < HISTORY_ROUNDS:
+            num_recent += rounds_since_loss  # A straggler needs them to find which of its updates were delivered.
+        announcement = CatchUp(
+            position=state.position,
+            digest=state.digest,
+            term_history=state.term_history,
+            inclusion=state.inclusion.entries(),
+            recent_rounds=state.history.last(max(num_recent, num_replayed)),
+            members=state.members,
+            steps=state.steps,
+            base_round=base_round,
+            residual_lost_round=lost_round,
+            resumes=partial is not None and stale != everything,
+            num_replayed=num_replayed,
+            stale=stale,
+        )
         # After the first catch-up of a stream, the offsets could be outdated by chunks that are in flight.
         resumes_upload = member.hello.was_cut and not member.replication.has_started
-        # A straggler has rounds of its own, which are not logged.
-        first_logged_round = self._log.first_round if member.straggler_aggregator is None else None
-        announcement, transfer = plan_catch_up(
-            state, seed, sizes, term_history, round_, recent, digests, member.replication.chunk_size, first_logged_round
-        )
-        if (lost_round := self._aggregator.residual_lost_round) > 0:
-            # A straggler needs the rounds before the loss to find which of its updates were delivered.
-            rounds_since_loss = state.position.round - lost_round
-            recent_rounds = state.history.last(
-                NUM_RECENT_ROUNDS + (rounds_since_loss if rounds_since_loss < HISTORY_ROUNDS else 0)
-            )
-            announcement = replace(announcement, residual_lost_round=lost_round, recent_rounds=recent_rounds)
-        if transfer is not None and member.hello.was_cut:
-            transfer.first_chunk_size = sizes.min_snapshot_chunk_size
-        if member.replication.partial_snapshot is not None:
-            announcement, transfer, patch = resume_transfer(
-                state, seed, sizes, announcement, transfer, member.replication.partial_snapshot
-            )
-        member.start_streaming(state.position.round, transfer)
+        member.start_streaming(state.position.round, SnapshotTransfer(stale, self._min_batch_size) if stale else None)
         messages: list[ServerMessage] = [announcement]
-        if announcement.replay:
-            messages += self._log.chunks_after(announcement.base_round + announcement.resume_offset)
-            member.replication.load_deadline_s = now + self._limits.round_timeout_s
-        while patch is not None and patch.offset < patch.total:
-            messages.append(next_snapshot_chunk(state, patch))
-        while member.replication.transfer is not None and member.replication.transfer.indices is not None:
-            # Queue a sparse catch-up at once, because no commit may interrupt it.
-            messages += self._next_snapshot_messages(member, now)
+        if num_replayed:
+            messages += log.chunks(state.position.round - num_replayed, state.position.round)
+            self._allow_time_to_load(member, now)
         opened = aggregator.messages_announcing_open_round(self._clock.elapsed_s(now))
         if resumes_upload and opened and isinstance(opened[0], OpenRound):
             opened[0] = replace(opened[0], resend_from=self._aggregator.resend_offsets(member))
@@ -304,84 +180,136 @@ class CatchUpSender:
                 member.replication.deferred_chunks = aggregates
             else:
                 messages += aggregates
-        messages += self._next_snapshot_messages(member, now)
+        if (transfer := member.replication.transfer) is not None:
+            messages += self._next_blocks(member, transfer, now)
         return [SendToPeers((member.peer,), message) for message in messages]
 
-    def _next_snapshot_messages(self, member: Member, now: float) -> list[ServerMessage]:
-        """Return the next chunk of a worker's model transfer, if any. After the last, add the open round's averages."""
-        if (transfer := member.replication.transfer) is None:
+    def _plan(
+        self, state: GlobalModelReplica, log: AggregateLog | None, round_: int, stale: Sequence[Block]
+    ) -> tuple[Blocks, int]:
+        """Choose the cheaper way to `state` for a worker that holds the model of `round_`, except for `stale`.
+
+        Returns:
+            The blocks to send, and the number of rounds to replay before them.
+        """
+        stale = merge_blocks(stale, self._num_values)
+        missed = state.history.plans_since(round_, state.position.round)
+        if missed is None:
+            return (Block(0, self._num_values),), 0
+        if not missed:
+            return stale, 0
+        num_mutable = state.buffers.size if state.mutable_buffer_size is None else state.mutable_buffer_size
+        buffers = Block(state.vector.size, state.vector.size + num_mutable)
+        outdated = merge_blocks([*stale, *self._changed_parameters(missed), buffers], self._num_values)
+        log_bytes = None if log is None else log.num_bytes(round_, state.position.round)
+        if log_bytes is not None and log_bytes < state.vector.itemsize * (count_values(outdated) - count_values(stale)):
+            return stale, len(missed)
+        return outdated, 0
+
+    def _changed_parameters(self, plans: Sequence[RoundPlan]) -> list[Block]:
+        """Return blocks that cover the coordinates of these rounds. Only a range is not spread over the whole model."""
+        size, seed = self._aggregator.replica.vector.size, self._aggregator.config.seed
+        for plan in plans:
+            if plan.count > size:
+                raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
+        if not all(plan.selection is SelectionKind.RANGE and plan.count for plan in plans):
+            return [Block(0, size)]
+        return [Block(*coordinate_span(plan.indexer(seed, size))) for plan in plans]
+
+    # --- Stale blocks ---------------------------------------------------------------------------------------
+
+    def on_outbox_empty(self, member: Member, now: float) -> list[ServerEffect]:
+        """Refill a worker's empty send queue with the next stale blocks, or with what it missed while it was paused."""
+        progress = member.replication
+        progress.on_outbox_empty()
+        if not member.is_streaming:
+            return self.catch_up(member, now, progress.sent_round, is_usable=progress.sent_round > 0)
+        if (transfer := progress.transfer) is None:
             return []
-        messages: list[ServerMessage] = [next_snapshot_chunk(self._aggregator.aggregator_for(member).replica, transfer)]
+        if now - transfer.last_sent_s < FAST_OUTBOX_DRAIN_S:
+            max_batch_size = self._sizes.max_snapshot_growth * self._sizes.snapshot_chunk_size
+            transfer.batch_size = min(max_batch_size, 2 * transfer.batch_size)
+        else:  # Queue less, so that commits do not wait behind the blocks.
+            transfer.batch_size = max(self._min_batch_size, transfer.batch_size // 2)
+        return [SendToPeers((member.peer,), message) for message in self._next_blocks(member, transfer, now)]
+
+    def _next_blocks(self, member: Member, transfer: SnapshotTransfer, now: float) -> list[ServerMessage]:
+        """Return the next batch of a worker's stale values. After the last, add the averages that were withheld."""
+        state = self._aggregator.aggregator_for(member).replica
+        messages: list[ServerMessage] = []
+        remaining = transfer.batch_size
+        while transfer.stale and remaining:
+            block = transfer.stale[0]
+            count = min(block.stop - block.start, remaining, MAX_CHUNK_GROWTH_FACTOR * self._sizes.snapshot_chunk_size)
+            values = state.snapshot_values(block.start, block.start + count).tobytes()
+            messages.append(SnapshotChunk(SnapshotKind.CATCH_UP, block.start, self._num_values, values))
+            transfer.stale = blocks_from(transfer.stale, block.start + count)
+            remaining -= count
+        transfer.last_sent_s = now
         if member.stats.joined_s <= self.created_s:
             self.last_sent_s = now
-        if transfer.offset == transfer.total:
+        if not transfer.stale:
             if self._withholds_aggregates(member) and self._aggregator.open_round is not None:
                 messages += self._aggregator.open_round.aggregated_chunks()
             member.finish_snapshot()
-            if transfer.indices is None and self._avoids_snapshots:
-                member.replication.load_deadline_s = now + self._limits.round_timeout_s
+            self._allow_time_to_load(member, now)
         return messages
 
-    def _withholds_aggregates(self, member: Member) -> bool:
-        """Return whether the open round's averages are held back from a worker that is downloading the whole model.
+    def _allow_time_to_load(self, member: Member, now: float) -> None:
+        if self._avoids_snapshots:
+            member.replication.load_deadline_s = now + self._limits.round_timeout_s
 
-        At the commit it gets only those for the values that it already has, which leaves more bandwidth for the
-        rest.
+    # --- New rounds -----------------------------------------------------------------------------------------
+
+    def _withholds_aggregates(self, member: Member) -> bool:
+        """Return whether the open round's averages are held back from a worker that has stale blocks.
+
+        At the commit it gets only those for the blocks that it holds, which leaves more bandwidth for the others.
         """
-        transfer, accumulator = member.replication.transfer, self._aggregator.open_round
-        if transfer is None or transfer.indices is not None or member.straggler_aggregator is not None:
+        if member.replication.transfer is None or member.straggler_aggregator is not None:
             return False
-        return accumulator is not None and not accumulator.plan.is_top_k
+        return self._aggregator.open_round is not None and not self._aggregator.open_round.plan.is_top_k
 
     def broadcast_chunks(self, chunks: Sequence[AggregateChunk]) -> list[ServerEffect]:
-        """Send new averages of the open round to the workers, except those that are paused or downloading the model."""
+        """Send new averages of the open round to the workers, except those that are paused or have stale blocks."""
         streaming = self._members.streaming_peers() if chunks else ()
         peers = tuple(peer for peer in streaming if not self._withholds_aggregates(self._members.by_peer[peer]))
         return [SendToPeers(peers, chunk) for chunk in chunks]
 
     def send_deferred_aggregates(self, accumulator: RoundAccumulator) -> list[ServerEffect]:
-        """Send the averages of a complete round that were held back from workers after a cut or during a download.
-
-        A worker that is downloading the whole model gets only those for the values that it already has.
-        """
+        """Send the averages of a complete round that were held back, omitting the values of stale blocks."""
         sends = [
             SendToPeers((member.peer,), chunk)
             for member in self._members.by_peer.values()
             if member.replication.deferred_chunks and member.straggler_aggregator is None
             for chunk in member.replication.pop_deferred_chunks()
         ]
-        transfers = (
-            (member.peer, member.replication.transfer)
-            for member in self._members.by_peer.values()
-            if member.replication.transfer and self._withholds_aggregates(member)
-        )
-        num_received = {
-            peer: selection_offsets_within(accumulator.indexer, 0, transfer.offset).stop for peer, transfer in transfers
+        stale_by_peer = {
+            peer: member.replication.transfer.stale
+            for peer, member in self._members.by_peer.items()
+            if member.replication.transfer is not None and self._withholds_aggregates(member)
         }
-        if not num_received:
+        if not stale_by_peer:
             return list(sends)
         for chunk in accumulator.aggregated_chunks():
             bucket = accumulator.buckets[chunk.bucket]
-            sends.append(
-                SendToPeers(
-                    tuple(peer for peer, count in num_received.items() if bucket.is_buffer or count > bucket.start),
-                    chunk,
+            skipping: tuple[int, ...] = ()
+            if not bucket.is_buffer:
+                start, stop = coordinate_span(slice_indexer(accumulator.indexer, slice(bucket.start, bucket.stop)))
+                skipping = tuple(
+                    peer
+                    for peer, stale in stale_by_peer.items()
+                    if any(block.start <= start and stop <= block.stop for block in stale)
                 )
-            )
-            if not bucket.is_buffer and chunk.offset == 0:
-                sends.append(
-                    SendToPeers(
-                        tuple(peer for peer, count in num_received.items() if count <= bucket.start),
-                        replace(chunk, values=b""),
-                    )
-                )
+            sends.append(SendToPeers(tuple(peer for peer in stale_by_peer if peer not in skipping), chunk))
+            if chunk.offset == 0:  # The worker still needs the bucket's contributors for its inclusion table.
+                sends.append(SendToPeers(skipping, replace(chunk, values=b"")))
         return [send for send in sends if send.peers]
 
     def on_commit(self, accumulator: RoundAccumulator) -> None:
-        """Log a committed round, count it as queued for each worker, and pause workers that are too far behind."""
+        """Count a committed round as queued for each worker, and pause workers that are too far behind."""
         plan, state = accumulator.plan, self._aggregator.replica
         max_backlog_bytes = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
-        self._log.append(plan.round, accumulator.aggregated_chunks())
         size = accumulator.aggregate_bytes
         for member in self._members.by_peer.values():
             if member.is_streaming and member.straggler_aggregator is None:
@@ -391,7 +319,7 @@ class CatchUpSender:
                 if member.replication.transfer is None and member.replication.backlog_bytes < max_backlog_bytes:
                     member.is_contributing = False  # It is too far behind to contribute to the next round (R11).
                 else:
-                    member.pause_streaming(state, self._sizes.min_snapshot_chunk_size)
+                    member.pause_streaming(state)
 
 
 def _report_differing_copy(member: Member, round_: int) -> LogLine:

@@ -7,9 +7,9 @@ import math
 import numpy as np
 
 from loscar_core.compression.checksum import crc32
-from loscar_core.compression.dtypes import require_finite
 from loscar_core.errors import MalformedMessageError, RejectedError
-from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, as_bytes
+from loscar_core.protocol.blocks import BlockReceiver
+from loscar_core.protocol.global_model_replica import GlobalModelReplica, as_bytes
 from loscar_core.protocol.messages import Hello, SnapshotChunk, SnapshotHeader, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.units import ceil_div
@@ -27,7 +27,6 @@ class IncomingWorkerSnapshot:
     Attributes:
         peer: ID of the stream on which the values were last requested.
         incarnation: ID of that stream's worker process.
-        filled: Number of values that have arrived.
         advanced_s: Server time at which the upload last advanced by a chunk of the smallest size.
     """
 
@@ -36,17 +35,21 @@ class IncomingWorkerSnapshot:
         self.header: SnapshotHeader | None = None
         self.peer = -1
         self.incarnation = hello.incarnation
-        self.filled = 0
         self.advanced_s = -math.inf
         self._hello = hello
         self._chunk_size = sizes.snapshot_chunk_size
         self._min_chunk_size = min(sizes.min_snapshot_chunk_size, sizes.snapshot_chunk_size)
         self._num_parameters = hello.layout.num_parameters
         self._size = self._num_parameters + hello.layout.buffer_size
-        self._values: Floats | None = None
+        self._receiver: BlockReceiver | None = None
         self._checksum = 0
         self._requested_s = 0.0
         self._requested_offset = 0
+
+    @property
+    def filled(self) -> int:
+        """Number of values that have arrived."""
+        return 0 if self._receiver is None else self._receiver.offset
 
     def is_held_by(self, hello: Hello) -> bool:
         """Return whether the worker that sent `hello` reports the model of which this snapshot has a prefix."""
@@ -72,7 +75,8 @@ class IncomingWorkerSnapshot:
         self.advanced_s = -math.inf
 
     def discard_values(self) -> None:
-        self.filled = self._requested_offset = self._checksum = 0
+        self._receiver = None
+        self._requested_offset = self._checksum = 0
 
     def add(self, chunk: SnapshotChunk, now: float) -> bool:
         """Store the next chunk of the snapshot, and return whether it is complete.
@@ -84,25 +88,15 @@ class IncomingWorkerSnapshot:
         """
         if chunk.kind is not self.kind or (self.kind is SnapshotKind.REPLICA and self.header is None):
             raise MalformedMessageError(f"unexpected {chunk.kind.name} chunk; the server requested {self.kind.name}")
-        if chunk.total != self._size or chunk.offset != self.filled:
-            raise MalformedMessageError(
-                f"snapshot chunk at offset {chunk.offset} of {chunk.total}; expected {self.filled} of {self._size}"
-            )
-        values = chunk.decoded_values
-        if values.size > self._size - self.filled:
-            raise MalformedMessageError(
-                f"snapshot chunk of {values.size} values at {chunk.offset} exceeds {self._size}"
-            )
-        require_finite(values[: max(0, self._num_parameters - self.filled)], "the model")
-        if self._values is None:
+        if self._receiver is None:
             try:
-                self._values = np.empty(self._size, np.float32)
+                self._receiver = BlockReceiver(np.empty(self._size, np.float32), self._num_parameters)
             except MemoryError:
                 raise RejectedError(f"a model of {self._size} coordinates does not fit into this server") from None
-        self._values[self.filled : self.filled + values.size] = values
-        if ceil_div(self.filled + values.size, self._min_chunk_size) > ceil_div(self.filled, self._min_chunk_size):
+        values = chunk.decoded_values
+        self._receiver.add(chunk.offset, chunk.total, values)
+        if ceil_div(self.filled, self._min_chunk_size) > ceil_div(chunk.offset, self._min_chunk_size):
             self.advanced_s = now
-        self.filled += values.size
         self._checksum = crc32(as_bytes(values), self._checksum)
         if self.kind is SnapshotKind.REPLICA and not self._requested_offset and self._has_wrong_checksum:
             raise MalformedMessageError("the snapshot does not match the checksum that the worker reported")
@@ -133,9 +127,8 @@ class IncomingWorkerSnapshot:
 
     def to_replica(self) -> GlobalModelReplica:
         """Return the completely received model as the server's replica."""
-        assert self._values is not None
-        vector = self._values[: self._num_parameters]
-        buffers = self._values[self._num_parameters :].copy()
+        assert self._receiver is not None
+        vector, buffers = self._receiver.parameters, self._receiver.buffers.copy()
         if self.header is None:
             return GlobalModelReplica.initial(vector, buffers)
         return GlobalModelReplica.from_snapshot(self.header, vector, buffers)

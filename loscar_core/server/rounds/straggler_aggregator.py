@@ -206,6 +206,7 @@ class StragglerAggregator(Aggregator):
         self.async_applied = {incarnation: InclusionEntry(sync.replica.position.round, included, round_)}
         sync.apply_async_update(accumulator.indexer, accumulator.progress, incarnation, self.async_applied[incarnation])
         accumulator.commit(term, sync.members.slots.roster)
+        self.log.append(round_, accumulator.aggregated_chunks())
         sync.replica.steps = self.replica.steps = max(sync.replica.steps, self.replica.steps)
         self.replica.inclusion.record_async(self.async_applied)
         last = [entry.plan for entry in self.replica.history.last(MAX_ASYNC_FINAL_ROUNDS)]

@@ -370,6 +370,7 @@ class SyncAggregator(Aggregator):
         assert self.barrier is not None
         plan = accumulator.plan
         accumulator.commit(term, self.members.slots.roster)
+        self.log.append(plan.round, accumulator.aggregated_chunks())
         self._update_copies(accumulator.indexer)
         self.weighting.on_round_committed(plan, accumulator.agreements())
         complete_slots = accumulator.fully_contributed_slots()

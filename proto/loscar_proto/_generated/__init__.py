@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "277195bb579989e64ce276f815dfb750986a9efb399fa3db69c947dc6dbed6bd"
+SHA256 = "2525aecf162a233cceae6c80d0a005684b38c18f504f89f29ce4fee08a2b12c2"

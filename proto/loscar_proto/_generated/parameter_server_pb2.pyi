@@ -297,19 +297,23 @@ class Hello(_message.Message):
     was_cut: bool
     def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ..., was_cut: bool = ...) -> None: ...
 
+class Block(_message.Message):
+    __slots__ = ("start", "stop")
+    START_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    start: int
+    stop: int
+    def __init__(self, start: _Optional[int] = ..., stop: _Optional[int] = ...) -> None: ...
+
 class PartialSnapshot(_message.Message):
-    __slots__ = ("position", "digest", "filled", "sparse", "replay")
+    __slots__ = ("position", "digest", "stale")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    FILLED_FIELD_NUMBER: _ClassVar[int]
-    SPARSE_FIELD_NUMBER: _ClassVar[int]
-    REPLAY_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
-    filled: int
-    sparse: bool
-    replay: bool
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ..., sparse: bool = ..., replay: bool = ...) -> None: ...
+    stale: _containers.RepeatedCompositeFieldContainer[Block]
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
     __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits")
@@ -630,36 +634,32 @@ class SnapshotRequest(_message.Message):
     def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
-    __slots__ = ("position", "digest", "term_history", "base_round", "plans", "full", "inclusion", "recent_rounds", "members", "resume_offset", "buffers", "residual_lost_round", "replay", "steps")
+    __slots__ = ("position", "digest", "term_history", "base_round", "inclusion", "recent_rounds", "members", "residual_lost_round", "steps", "resumes", "num_replayed", "stale")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
     BASE_ROUND_FIELD_NUMBER: _ClassVar[int]
-    PLANS_FIELD_NUMBER: _ClassVar[int]
-    FULL_FIELD_NUMBER: _ClassVar[int]
     INCLUSION_FIELD_NUMBER: _ClassVar[int]
     RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    RESUME_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    BUFFERS_FIELD_NUMBER: _ClassVar[int]
     RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    REPLAY_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
+    RESUMES_FIELD_NUMBER: _ClassVar[int]
+    NUM_REPLAYED_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
     term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
     base_round: int
-    plans: _containers.RepeatedCompositeFieldContainer[Plan]
-    full: bool
     inclusion: InclusionTable
     recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     members: int
-    resume_offset: int
-    buffers: int
     residual_lost_round: int
-    replay: bool
     steps: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., full: bool = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., resume_offset: _Optional[int] = ..., buffers: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., replay: bool = ..., steps: _Optional[int] = ...) -> None: ...
+    resumes: bool
+    num_replayed: int
+    stale: _containers.RepeatedCompositeFieldContainer[Block]
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., steps: _Optional[int] = ..., resumes: bool = ..., num_replayed: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class OpenRound(_message.Message):
     __slots__ = ("plan", "elapsed_s", "pause_ms", "resend_from")

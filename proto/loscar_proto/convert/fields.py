@@ -12,6 +12,7 @@ from loscar_core.data.micro_batches import ScriptSetting
 from loscar_core.data.sample_ranges import DataAssignment, SampleRange
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
+from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, TensorSpec
@@ -37,7 +38,7 @@ MAX_NAME_LENGTH = 1000
 MAX_SLOT = (1 << 31) - 1
 MAX_TERM_STARTS = 1 << 14
 MAX_RECENT_ROUNDS = 256
-MAX_MISSED_ROUNDS = 2 * MAX_RECENT_ROUNDS
+MAX_STALE_BLOCKS = 4096
 MAX_DATA_SETS = 64
 MAX_RANGE_ENDPOINTS = 1 << 16
 MAX_TEXT_LENGTH = 500
@@ -318,10 +319,6 @@ CONVERTER = DataclassConverter(
             for name in ("term", "members", "base_round", "residual_lost_round")
         },
         **{name: partial(check_at_most, description=name) for name in ("generation", "generation_round")},
-        **{
-            name: partial(check_at_most, description="number of values")
-            for name in ("filled", "resume_offset", "buffers")
-        },
         (m.SnapshotHeader, "steps"): partial(check_at_most, description="step count"),
         (m.CatchUp, "steps"): partial(check_at_most, description="step count"),
         (m.StopRun, "reason"): sanitize_text,
@@ -336,7 +333,7 @@ CONVERTER = DataclassConverter(
         "pause_ms": sync_interval_from_pb,
         (m.Welcome, "elapsed_s"): _check_elapsed,
         (m.OpenRound, "elapsed_s"): _check_elapsed,
-        "plans": _bounded_list_reader(MAX_MISSED_ROUNDS, plan_from_pb, "missed rounds"),
+        "stale": _bounded_list_reader(MAX_STALE_BLOCKS, lambda block: Block(block.start, block.stop), "stale blocks"),
         "data": _bounded_list_reader(MAX_DATA_SETS, assignment_from_pb, "datasets"),
         "recent_rounds": _bounded_list_reader(MAX_RECENT_ROUNDS, _history_entry_from_pb, "committed rounds"),
     },

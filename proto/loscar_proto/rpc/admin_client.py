@@ -15,6 +15,7 @@ import numpy as np
 from typing_extensions import Self
 
 from loscar_core.errors import ConnectError, MalformedMessageError, ModelUnavailableError, RejectedError
+from loscar_core.protocol.blocks import BlockReceiver
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.term_history import Position
@@ -60,7 +61,7 @@ class _ModelDownload:
     Attributes:
         id: Random bytes under which the server keeps the model's copy.
         model: The model that the values are written to, or None before the first chunk.
-        filled: Number of values that have arrived.
+        blocks: Receives the values.
         received_bytes: Payload bytes of all calls.
         received_s: Monotonic time at which the last chunk arrived.
     """
@@ -68,10 +69,9 @@ class _ModelDownload:
     def __init__(self) -> None:
         self.id = os.urandom(16)
         self.model: FetchedModel | None = None
-        self.filled = 0
+        self.blocks = BlockReceiver(np.empty(0, np.float32), 0)
         self.received_bytes = 0
         self.received_s = 0.0
-        self._values = np.empty(0, np.float32)
 
     def add(self, chunk: pb.ModelChunk) -> None:
         """Store the next chunk. A chunk with a layout begins another model, because the server has lost the first."""
@@ -79,22 +79,13 @@ class _ModelDownload:
             layout = layout_from_pb(chunk.layout)
             if chunk.total != layout.num_parameters + layout.buffer_size:
                 raise MalformedMessageError(f"the model has {chunk.total} values, which does not match its layout")
-            if self._values.size != chunk.total:
-                self._values = np.empty(chunk.total, np.float32)
-            vector, buffers = np.split(self._values, [layout.num_parameters])
-            self.model = FetchedModel(layout, Position(chunk.position.term, chunk.position.round), vector, buffers)
-            self.filled = 0
+            self.blocks = BlockReceiver(np.empty(chunk.total, np.float32), layout.num_parameters)
+            position = Position(chunk.position.term, chunk.position.round)
+            self.model = FetchedModel(layout, position, self.blocks.parameters, self.blocks.buffers)
         values = np.frombuffer(chunk.values, "<f4")
-        if chunk.offset != self.filled or values.size > self._values.size - self.filled:
-            raise MalformedMessageError(f"got a model chunk at offset {chunk.offset}, expected {self.filled}")
-        self._values[self.filled : self.filled + values.size] = values
-        self.filled += values.size
+        self.blocks.add(chunk.offset, chunk.total, values)
         self.received_bytes += values.nbytes
         self.received_s = time.monotonic()
-
-    @property
-    def is_complete(self) -> bool:
-        return self.model is not None and self.filled == self._values.size
 
 
 class AdminClient:
@@ -146,8 +137,8 @@ class AdminClient:
         cuts = CutHistory()
         advice = None
         advanced_s = time.monotonic()
-        while not download.is_complete:
-            started_s, old_filled, old_bytes = time.monotonic(), download.filled, download.received_bytes
+        while download.blocks.stale:
+            started_s, old_offset, old_bytes = time.monotonic(), download.blocks.offset, download.received_bytes
             try:
                 await self._continue_download(download)
             except (ConnectError, ModelUnavailableError, RejectedError) as error:
@@ -161,7 +152,7 @@ class AdminClient:
                     cuts.append(StreamCut(now - started_s, received_bytes=received))
                 if advice is None and (advice := cuts.diagnose()) is not None:
                     log.warning("%s", advice)
-                if download.filled > old_filled:
+                if download.blocks.offset > old_offset:
                     advanced_s = download.received_s
                     continue
                 if now >= advanced_s + RESUME_TIMEOUT_S:
@@ -179,7 +170,7 @@ class AdminClient:
         method = (await self._get_channel()).unary_stream(
             FETCH_MODEL_METHOD, pb.FetchModelRequest.SerializeToString, pb.ModelChunk.FromString
         )
-        request = pb.FetchModelRequest(download_id=download.id, offset=download.filled)
+        request = pb.FetchModelRequest(download_id=download.id, offset=download.blocks.offset)
         return method(request, timeout=timeout_s, metadata=self._metadata)
 
     async def _continue_download(self, download: _ModelDownload) -> None:
@@ -187,7 +178,7 @@ class AdminClient:
         call = await self._call_fetch_model(download)
         timeout_s = CHUNK_TIMEOUT_S
         try:
-            while not download.is_complete:
+            while download.blocks.stale:
                 if download.model is None:  # The first chunk may take long, because the server copies the model.
                     chunk = await call.read()
                 else:
@@ -195,7 +186,7 @@ class AdminClient:
                     chunk = await asyncio.wait_for(call.read(), timeout_s)
                     timeout_s = max(timeout_s, CHUNK_TIMEOUT_FACTOR * (time.monotonic() - started_s))
                 if chunk is grpc.aio.EOF:
-                    raise MalformedMessageError(f"the model ended after {download.filled} values")
+                    raise MalformedMessageError(f"the model ended after {download.blocks.offset} values")
                 download.add(chunk)
         except grpc.RpcError as error:
             raise from_rpc_error(error, self._target) from None

@@ -123,7 +123,7 @@ INVALID_SERVER_MESSAGES: dict[str, dict[str, Any]] = {
     "huge member count in commit": {"commit": pb.Commit(round=1, members=HUGE, plan=PLAN)},
     "huge member count in catch-up": {"catch_up": pb.CatchUp(members=HUGE)},
     "huge base round": {"catch_up": pb.CatchUp(base_round=HUGE)},
-    "too many missed rounds": {"catch_up": pb.CatchUp(plans=[PLAN] * 100_000)},
+    "too many stale blocks": {"catch_up": pb.CatchUp(stale=[pb.Block(stop=1)] * 100_000)},
 }
 
 

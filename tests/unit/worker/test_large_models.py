@@ -35,7 +35,6 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="spilling to dis
 
 SIZE = 1 << 20
 SIZES = TransferSizes(
-    max_partial_catch_up=0,
     snapshot_chunk_size=1 << 12,
     max_snapshot_growth=1,
     memory=MemoryLimits(large_model_size=1 << 10, very_large_model_size=1),

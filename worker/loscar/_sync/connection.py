@@ -478,7 +478,7 @@ class Connection:
     async def _read_own_parameters_for(self, message: ServerMessage) -> None:
         """Copy the model in a thread if the run starts from it, because that can take longer than the lease."""
         replica = self.engine.replica
-        starts_from_model = isinstance(message, SnapshotRequest) or (isinstance(message, CatchUp) and not message.full)
+        starts_from_model = isinstance(message, SnapshotRequest) or (isinstance(message, CatchUp) and message.is_empty)
         if starts_from_model and replica.unread is not None:
             replica.restore_initial_vector(await asyncio.to_thread(replica.unread.read))
 

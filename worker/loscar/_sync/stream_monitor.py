@@ -50,7 +50,7 @@ class StreamMonitor:
 
     @property
     def _is_transferring(self) -> bool:
-        return self._engine.transfers.is_uploading or self._engine.snapshot_receiver.incoming is not None
+        return self._engine.transfers.is_uploading or self._engine.snapshot is not None
 
     def on_opened(self) -> None:
         self._opened_s = self._last_message_s = time.monotonic()

@@ -28,7 +28,6 @@ from loscar_core.selection.selectors import (
     select,
     selection_checksum,
     selection_size,
-    union,
 )
 from loscar_core.selection.sweep import sweep_indices
 from loscar_core.selection.topk import top_k
@@ -296,18 +295,6 @@ def test_top_k_count_out_of_range(count: int) -> None:
 def test_top_k_of_a_strided_view() -> None:
     values = np.array([9, 1, 8, 5, 7, 3], dtype=np.float32)[1::2]
     assert top_k(values, 2).tolist() == [1, 2]
-
-
-# --- union
-
-
-@settings(max_examples=50, deadline=None)
-@given(sets=st.lists(st.sets(st.integers(0, 60), max_size=20), max_size=5))
-def test_union(sets: list[set[int]]) -> None:
-    arrays = [np.array(sorted(members), dtype=np.int64) for members in sets]
-    merged = union(arrays)
-    assert merged.dtype == np.int64
-    assert merged.tolist() == sorted(set().union(*sets))
 
 
 # --- test vectors in proto/SPEC.md

@@ -10,6 +10,7 @@ import pytest
 from scripted_server import incarnation, layout
 
 from loscar_core.errors import RoundMismatchError
+from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Hello
@@ -61,13 +62,12 @@ def test_member_is_suspended_during_a_snapshot_transfer_or_resync() -> None:
         member.become_active()
 
     activate(member)
-    member.start_streaming(4, SnapshotTransfer(None, 8, 4))
+    member.start_streaming(4, SnapshotTransfer((Block(4, 8),), 4))
     assert (member.state, member.is_ready, member.is_streaming) == (MemberState.SUSPENDED, False, True)
-    member.replication.transfer.offset = 4  # type: ignore[union-attr]
-    member.pause_streaming(make_replica(), 1)
+    member.pause_streaming(make_replica())
     assert (member.replication.transfer, member.is_streaming, member.replication.sent_round) == (None, False, 0)
     assert member.replication.partial_snapshot is not None
-    assert member.replication.partial_snapshot.filled == 4
+    assert member.replication.partial_snapshot.stale == (Block(4, 8),)
     activate(member)
     assert member.replication.partial_snapshot is None
     member.require_resync()

@@ -14,6 +14,7 @@ from small_sizes import SMALL
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, NonFiniteError, ProtocolError, RoundMismatchError
 from loscar_core.protocol import round_plan as plan_module
+from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
@@ -71,7 +72,7 @@ def test_worker_rejects_messages_before_the_welcome() -> None:
     assert engine.plan is not None
     replica = run.machine.replica
     assert replica is not None
-    catch_up = CatchUp(replica.position, 0, replica.term_history, 0, (), True, {}, (), 0)
+    catch_up = CatchUp(replica.position, 0, replica.term_history, {}, (), 0)
     for message in OpenRound(engine.plan, 0.0), catch_up, SnapshotRequest(SnapshotKind.REPLICA):
         with pytest.raises(MalformedMessageError, match="welcome"):
             fresh.on_message(message)
@@ -99,7 +100,8 @@ def test_worker_validates_catch_up_chunks() -> None:
     engine, run = joined_worker()
     replica = run.machine.replica
     assert replica is not None
-    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (), True, {}, (), 1))
+    catch_up = CatchUp(Position(1, 9), 5, replica.term_history, {}, (), 1, stale=(Block(0, 40),))
+    engine.on_message(catch_up)
     good = SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(40))
     for changes in (
         {"offset": 4},
@@ -113,8 +115,12 @@ def test_worker_validates_catch_up_chunks() -> None:
             engine.on_message(replace(good, **changes))  # type: ignore[arg-type]
     with pytest.raises(NonFiniteError):
         engine.on_message(replace(good, values=np.full(4, np.inf, np.float32).tobytes()))
-    with pytest.raises(MalformedMessageError, match="partial"):
-        engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (engine_plan(),), False, {}, (), 1))
+    with pytest.raises(MalformedMessageError, match="omits blocks"):
+        engine.on_message(replace(catch_up, resumes=True, stale=(Block(1, 40),)))
+    with pytest.raises(MalformedMessageError, match="not in a model"):
+        engine.on_message(replace(catch_up, stale=(Block(0, 41),)))
+    with pytest.raises(MalformedMessageError, match="none was interrupted"):
+        engine.on_message(replace(catch_up, resumes=True))
 
 
 def test_catch_up_history_may_contain_an_empty_round() -> None:
@@ -122,7 +128,7 @@ def test_catch_up_history_may_contain_an_empty_round() -> None:
     replica = run.machine.replica
     assert replica is not None
     empty = HistoryEntry(Position(1, 9), replace(engine_plan(), round=9, count=0), 5)
-    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (), True, {}, (empty,), 1))
+    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, {}, (empty,), 1, stale=(Block(0, 40),)))
     effects = engine.on_message(SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(160)))
     assert any(isinstance(effect, CatchUpUpdate) for effect in effects)
 
