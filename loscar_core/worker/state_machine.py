@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 
 import numpy as np
 
@@ -639,7 +638,7 @@ class WorkerStateMachine:
     def _allocate_snapshot(self, catch_up: CatchUp) -> IncomingSnapshot:
         # The first download becomes the replica. Later ones are additional copies, for which memory may be too scarce.
         on_disk = self.run.initialized and self.memory_policy.spills_to_disk and not catch_up.is_empty
-        allocate = self.array_pool.allocate_on_disk if on_disk else partial(np.empty, dtype=np.float32)
+        allocate = self.array_pool.allocate_on_disk if on_disk else lambda size: np.empty(size, np.float32)
         return IncomingSnapshot(catch_up, self.replica, allocate, self._make_round, is_first=not self.run.initialized)
 
     def _on_snapshot_chunk(self, chunk: SnapshotChunk) -> list[WorkerEffect]:

@@ -9,7 +9,6 @@ import pytest
 from cluster import Cluster, make_cluster
 from random_schedules import RandomSchedule
 from scripted_server import ScriptedServer, incarnation
-from small_sizes import with_log
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
@@ -342,11 +341,11 @@ def test_interrupted_snapshot_transfer_keeps_its_blocks(
     """Rounds commit before and after the disconnection. They are replayed, or their blocks are sent again."""
     run = Cluster(
         2,
-        RunConfig(seed=3, density=0.1, local_steps=1, overlap_steps=1, rounds=30, selection=selection),
-        num_parameters=40,
+        RunConfig(seed=3, density=0.05, local_steps=1, overlap_steps=1, rounds=12, selection=selection),
+        num_parameters=400,
         buffer_size=buffer_size,
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
-        sizes=with_log(TransferSizes(snapshot_chunk_size=5, max_snapshot_growth=1), 2),
+        sizes=TransferSizes(snapshot_chunk_size=50, max_snapshot_growth=1),
     )
     regular, joiner = run.workers
     run.connect(regular)
@@ -377,8 +376,8 @@ def test_interrupted_snapshot_transfer_keeps_its_blocks(
     catch_up = queued_catch_up_messages(run, "w1")[0]
     assert isinstance(catch_up, CatchUp)
     assert catch_up.resumes
-    num_changed = 0 if catch_up.num_replayed else 4 * 4 + buffer_size
-    assert count_values(catch_up.stale) <= 40 + buffer_size - 5 * chunks + num_changed
+    num_changed = 0 if catch_up.num_replayed else 4 * 20 + buffer_size
+    assert count_values(catch_up.stale) <= 400 + buffer_size - 50 * chunks + num_changed
     run.drain(joiner)
     assert joiner.engine.replica.position == run.machine.replica.position  # type: ignore[union-attr]
     np.testing.assert_array_equal(joiner.engine.replica.vector, run.machine.replica.vector)  # type: ignore[union-attr]

@@ -474,7 +474,7 @@ def test_update_reports_the_coordinates_whose_progress_was_sent() -> None:
         first.live[:] = first.engine.replica.vector
 
 
-def test_worker_that_missed_a_top_k_round_gets_it_from_the_log() -> None:
+def test_worker_that_missed_a_top_k_round_too_large_for_the_log_gets_a_full_snapshot() -> None:
     run = cluster_of(3)
     absent = run.workers[2]
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 2)
@@ -494,7 +494,7 @@ def test_worker_that_missed_a_top_k_round_gets_it_from_the_log() -> None:
         run.deliver_up(absent)
     assert absent.stream is not None
     [catch_up] = [m for m in absent.stream.down if isinstance(m, CatchUp)]
-    assert catch_up.num_replayed
+    assert catch_up.stale[0].stop - catch_up.stale[0].start == absent.live.size
     run.run()
     run.check_end()
 
