@@ -23,11 +23,11 @@ from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "bc334ec8",
+    "messages": "ace6e9b1",
     "values": "b8353d82",
     "indices": "d8863ca5",
     "selections": "734574ae",
-    "conversation": "fa312652",
+    "conversation": "3c3013a1",
 }
 
 FAILURE_MESSAGE = """the protocol between workers and servers has changed: {}

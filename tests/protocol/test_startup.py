@@ -314,8 +314,8 @@ def test_worker_that_is_never_ready_does_not_block_the_start() -> None:
     assert server.machine.phase is ServerPhase.RUNNING
     assert server.machine.current_round is not None
     assert server.machine.current_round.members == 2
-    server.drained(4)
-    server.drained(4)
+    while server.member(4).replication.transfer is not None:
+        server.drained(4)
     server.ready(4)
     for peer in 1, 2:
         server.contribute(peer)
