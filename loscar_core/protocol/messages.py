@@ -127,10 +127,7 @@ class Hello:
         config: The run's configuration as the worker knows it; None if it has no replica.
         elapsed_s: Run time in seconds as the worker knows it.
         inclusion: The last update that the global model includes from each process of this worker.
-        uses_receipts: Whether both sides of the stream send `Receipt` messages.
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
-        was_cut: Whether the worker's previous stream to this server broke, and this is its next attempt. The server
-            then expects further cuts, such as those of a proxy that limits the size or age of a stream.
     """
 
     protocol_version: int
@@ -154,9 +151,7 @@ class Hello:
     config: RunConfig | None = None
     elapsed_s: float = 0.0
     inclusion: dict[bytes, InclusionEntry] = field(default_factory=dict)
-    uses_receipts: bool = False
     is_bandwidth_limited: bool = False
-    was_cut: bool = False
 
     @property
     def has_model_state(self) -> bool:
@@ -378,19 +373,6 @@ class SnapshotChunk:
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
-    """Confirms the messages that have arrived on a stream, for flow control. It is sent in either direction.
-
-    Attributes:
-        received_bytes: Total serialized size of all messages up to and including some message.
-        timestamp_ns: Time at which that message was accepted, on a monotonic clock of the receiver.
-    """
-
-    received_bytes: int
-    timestamp_ns: int
-
-
-@dataclass(frozen=True, slots=True)
 class Ready:
     """Reports that the worker has the global model at `position`, so it can join rounds."""
 
@@ -466,7 +448,6 @@ WorkerMessage = (
     | Leave
     | SnapshotHeader
     | AllReduceChunk
-    | Receipt
 )
 
 
@@ -569,13 +550,11 @@ class OpenRound:
         plan: Plan of the open round.
         elapsed_s: Run time in seconds.
         pause_ms: Milliseconds from the opening of a round until the workers contribute.
-        resend_from: For each bucket, the offset from which the worker resends its contribution; empty to resend all.
     """
 
     plan: RoundPlan
     elapsed_s: float
     pause_ms: int = 0
-    resend_from: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -702,5 +681,4 @@ ServerMessage = (
     | Goodbye
     | SnapshotChunk
     | AllReduceResult
-    | Receipt
 )

@@ -11,12 +11,6 @@ from dataclasses import dataclass
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 
-MIN_MESSAGES_PER_STREAM = 8
-"""If a stream may be cut, a message has at most this fraction of the size that the stream is known to carry.
-
-A message that is cut is lost entirely, so a larger message might never arrive.
-"""
-
 
 @dataclass(frozen=True, slots=True)
 class MemoryLimits:

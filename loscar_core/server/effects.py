@@ -44,13 +44,11 @@ class MemberJoined:
     name: str
     slot: int
     caller: CallerIdentity = CallerIdentity()
-    is_routine: bool = False  # The worker's streams are cut again and again.
 
 
 @dataclass(frozen=True, slots=True)
 class MemberLeft:
     departure: Departure
-    is_routine: bool = False
 
 
 @dataclass(frozen=True, slots=True)

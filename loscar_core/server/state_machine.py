@@ -1,7 +1,7 @@
 """The server side of the protocol, as a state machine that turns events into effects (I/O actions).
 
 The machine has no sockets and no clock, and is not thread-safe. The transport calls `on_message`, `on_disconnect`,
-`on_outbox_empty` and `tick` with the current time, and carries out the returned effects in order.
+`on_transfer`, `on_outbox_empty` and `tick` with the current time, and carries out the returned effects in order.
 
 The machine itself admits and removes members, and replies to heartbeats. It passes all other events to the handler of
 the current phase: `Recovery` obtains the global model, and `Training` runs the rounds.
@@ -36,7 +36,6 @@ from loscar_core.protocol.messages import (
     LeaveReason,
     LogMessage,
     Ready,
-    Receipt,
     ResyncRequest,
     SnapshotChunk,
     SnapshotHeader,
@@ -49,7 +48,7 @@ from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.batch_comparison import warn_about_batches
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.member import MAX_LOGGED_CUTS, CallerIdentity, Member, OneTimeWarning
+from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
@@ -106,7 +105,7 @@ class ServerStateMachine(ServerState):
         """Whether every worker has reported that it has merged the last committed round into its model."""
         if (aggregator := self.handler.aggregator) is None:
             return True
-        return self.now >= self.members.reconnect_deadline_s and all(
+        return all(
             member.replication.snapshot_acked
             and member.stats.merged_round >= aggregator.aggregator_for(member).replica.position.round
             for member in self.members.workers()
@@ -206,6 +205,13 @@ class ServerStateMachine(ServerState):
             self._advance()
         return self._flush()
 
+    def on_transfer(self, peer: int, now: float) -> None:
+        """Record that a long transfer from or to the stream `peer` has advanced, which shows that the worker lives."""
+        member = self.members.by_peer.get(peer)
+        if member is not None:
+            self.members.renew_lease(member, now)
+            member.stats.last_transfer_s = now
+
     def on_outbox_empty(self, peer: int, now: float) -> list[fx.ServerEffect]:
         """Queue more data for the stream `peer`, whose send queue has become empty."""
         self.now = now
@@ -272,8 +278,6 @@ class ServerStateMachine(ServerState):
         match message:
             case Heartbeat():
                 self._on_heartbeat(member, message)
-            case Receipt():  # The transport has checked that it confirms new data.
-                member.stats.last_transfer_s = self.now
             case StopRun():
                 self._on_stop_request(member, message)
             case Leave():
@@ -383,9 +387,7 @@ class ServerStateMachine(ServerState):
         was_included = self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0
         if was_included or member.stats.last_contribution_s > 0:
             member.is_contributing = True
-        self.effects.append(fx.MemberJoined(member.name, member.slot, caller, member.is_cut_often))
-        if member.stats.num_cuts == MAX_LOGGED_CUTS:
-            self.log(f"the connection of worker {member.name} is cut again and again; further cuts are not logged")
+        self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
         starts_recovery = hello.position.round > 0 and not self.has_committed_model and not self.handler.is_recovering
         if starts_recovery:
             self._recover()
@@ -397,7 +399,7 @@ class ServerStateMachine(ServerState):
 
     def _warn_about_buffers(self, member: Member) -> None:
         """Warn if the non-persistent buffers of a worker that has just joined differ from those of the others."""
-        if member.stats.num_cuts or self.config.shard.index > 0:  # The warning would be a repetition.
+        if self.config.shard.index > 0:  # The warning would be a repetition.
             return
         for layout in filter(None, (self.layout, *(other.hello.layout for other in self.members.workers()))):
             if layout is not member.hello.layout and (found := differing_buffers(layout, member.hello.layout)):

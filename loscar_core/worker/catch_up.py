@@ -43,7 +43,6 @@ class IncomingSnapshot(BlockReceiver):
         is_full: Whether the whole model was stale, so that the result does not depend on the replica.
         changed: The coordinates that were copied. Outside of this range, the replica's values stand in for the copy's.
         previous: The replica's values, valid within `changed`, for the merge. None in a worker's first full download.
-        num_received: Number of values and replayed rounds that have arrived on all streams.
     """
 
     def __init__(
@@ -65,7 +64,6 @@ class IncomingSnapshot(BlockReceiver):
         self.is_full = size > 0 and count_values(merge_blocks(catch_up.stale, self.values.size)) == self.values.size
         self.changed = slice(0, 0)
         self.previous = None if is_first and self.is_full else allocate(size)
-        self.num_received = 0
         self._replica = replica
         self._make_round = make_round
         self._missed_rounds: deque[HistoryEntry] = deque()
@@ -112,7 +110,6 @@ class IncomingSnapshot(BlockReceiver):
         values = chunk.decoded_values
         self._copy_on_write(chunk.offset, min(chunk.offset + values.size, self.parameters.size))
         self.add(chunk.offset, chunk.total, values)
-        self.num_received += values.size
 
     def add_replayed_chunk(self, chunk: AggregateChunk) -> None:
         """Store the next chunk of a missed round, and apply the round once its aggregate is complete.
@@ -129,7 +126,6 @@ class IncomingSnapshot(BlockReceiver):
         if replayed.is_complete:
             self._apply(replayed, self._missed_rounds.popleft())
             self._replayed_round = None
-            self.num_received += 1
 
     def apply_round(self, term: int, open_round: WorkerRound, commit: Commit, roster: Sequence[bytes | None]) -> None:
         """Apply a round that was committed during the catch-up. The blocks that arrive later already include it.

@@ -11,15 +11,15 @@ are not subtracted yet, and adds back the subtracted buckets that a recovery has
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
 
 from loscar_core.array_pool import ArrayPool
-from loscar_core.compression.dtypes import WireDtype, slice_payload, value_count
-from loscar_core.protocol.buckets import Bucket, chunk_ranges
+from loscar_core.compression.dtypes import value_count
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
@@ -82,37 +82,6 @@ class ContributionRecord:
         self.messages = tuple(replace(message, term=term) for message in self.messages)
         self.terms.add(term)
         return self.messages
-
-    def resume(self, term: int, offsets: Sequence[int], message_bytes: int) -> list[Contribution]:
-        """Return the messages from each bucket's entry of `offsets` on, after a stream was cut.
-
-        They are split if they have far more than `message_bytes`, because a stream may be unable to carry them.
-        """
-        delivered: list[Contribution] = []
-        missing: list[Contribution] = []
-        for message in self.resend(term):
-            if message.offset < offsets[message.bucket]:
-                delivered.append(message)
-            elif len(message.values) > 2 * message_bytes and not message.indices:
-                missing += self._split(message, message_bytes)
-            else:
-                missing.append(message)
-        self.messages = tuple(sorted(delivered + missing, key=lambda message: (message.bucket, message.offset)))
-        return missing
-
-    def _split(self, message: Contribution, message_bytes: int) -> Iterator[Contribution]:
-        """Yield messages of about `message_bytes` that decode to the same values as `message`."""
-        bucket = self.buckets[message.bucket]
-        dtype = WireDtype.FLOAT32 if bucket.is_buffer else self.plan.wire_dtype
-        count = value_count(dtype, len(message.values), bucket.size - message.offset)
-        for start, length in chunk_ranges(Bucket(0, 0, count), int(message_bytes / dtype.itemsize)):
-            values = slice_payload(message.values, dtype, count, start, start + length)
-            if start == 0:
-                yield replace(message, values=values)
-            else:
-                yield Contribution(
-                    message.term, message.round, bucket.index, message.offset + start, values, message.checksum
-                )
 
     def encoded_values(self, mask: int = -1) -> EncodedVector:
         """Return the sent values in their wire dtype, with 0 outside the buckets whose bit is set in `mask`."""

@@ -94,7 +94,6 @@ from loscar_core.worker.reconcile_contributions import (
 from loscar_core.worker.replica import ReplicaReader, ReplicaStatus, UnreadParameters, WorkerReplica
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.run_state import JoinedRun, RunProgress
-from loscar_core.worker.transfer_monitor import TransferMonitor
 
 
 class WorkerStateMachine:
@@ -148,14 +147,12 @@ class WorkerStateMachine:
         self.contribution_log = ContributionLog()
         self.snapshot: IncomingSnapshot | None = None
         self._interrupted_snapshot: IncomingSnapshot | None = None
-        self.transfers = TransferMonitor()
         self.plan: RoundPlan | None = None
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
         self.membership = Membership(name, incarnation, secret, requested_slot=slot)
         self.run = JoinedRun(run_id, finished_run_marker)
         self.progress = RunProgress()
-        self._resend_from: tuple[int, ...] = ()
         self.builder = ContributionBuilder(layout, sizes.message_bytes)
 
     @property
@@ -225,13 +222,9 @@ class WorkerStateMachine:
 
     # --- Connection -----------------------------------------------------------------------------------------
 
-    def make_hello(self, *, was_cut: bool = False) -> Hello:
-        """Discard the state of the previous stream, and return the first message of a new stream.
-
-        Pass `was_cut` if the previous stream broke just now.
-        """
+    def make_hello(self) -> Hello:
+        """Discard the state of the previous stream, and return the first message of a new stream."""
         self.on_disconnect()
-        self.transfers.on_new_stream()
         replica = self.replica
         checksum, previous_checksum = replica.checksums()
         return Hello(
@@ -256,7 +249,6 @@ class WorkerStateMachine:
             config=self.run.config if self.run.initialized else None,
             elapsed_s=max(0.0, self.progress.elapsed_s),
             inclusion=replica.inclusion.entries_for_worker(self.membership.incarnation),
-            was_cut=was_cut,
         )
 
     def on_disconnect(self) -> None:
@@ -264,7 +256,6 @@ class WorkerStateMachine:
         self.plan = self.open_round = None
         self.membership.on_disconnect()
         if self.snapshot is not None:
-            self.transfers.on_download_interrupted(self.snapshot.num_received)
             self._interrupted_snapshot, self.snapshot = self.snapshot, None
         self.array_pool.clear()
 
@@ -308,7 +299,7 @@ class WorkerStateMachine:
             case SnapshotChunk():
                 return self._on_snapshot_chunk(message)
             case OpenRound():
-                return self._open_round(message.plan, message.elapsed_s, message.pause_ms, message.resend_from)
+                return self._open_round(message.plan, message.elapsed_s, message.pause_ms)
             case HeartbeatReply():
                 self.progress.on_heartbeat_reply(message)
                 if message.is_discarded:
@@ -367,9 +358,7 @@ class WorkerStateMachine:
 
     # --- Rounds ---------------------------------------------------------------------------------------------
 
-    def _open_round(
-        self, plan: RoundPlan, elapsed_s: float, pause_ms: int, resend_from: tuple[int, ...] = ()
-    ) -> list[WorkerEffect]:
+    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int) -> list[WorkerEffect]:
         self.run.require_config()
         snapshot = self.snapshot
         position = self.replica.position if snapshot is None else snapshot.position
@@ -388,9 +377,6 @@ class WorkerStateMachine:
             self.array_pool.clear_bfloat16()  # Final rounds copy the model in float32.
         if plan.kind is not RoundKind.END:
             self.open_round = self._make_round(plan)
-            if len(resend_from) not in (0, len(self.open_round.buckets)):
-                raise MalformedMessageError(f"round {plan.round} does not have {len(resend_from)} buckets to resend")
-        self._resend_from = resend_from
         if snapshot is None:
             effects += self._enter_round()
         return effects
@@ -414,7 +400,7 @@ class WorkerStateMachine:
             effects.append(ContributionsResolved(plan.round))
         record = self.contribution_log.in_flight_record(plan.round)
         if record is not None:  # Send the same values again instead of capturing new ones.
-            effects += map(SendMessage, self._resend(record))
+            effects += map(SendMessage, record.resend(self.progress.term))
         elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
             # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
             effects.append(ContributionsResolved(later_round))
@@ -422,18 +408,6 @@ class WorkerStateMachine:
             open_round.request_capture(contributed=record is not None, pause_s=self.progress.sync_interval_s)
         )
         return effects
-
-    def _resend(self, record: ContributionRecord) -> Sequence[Contribution]:
-        """Return the messages of a contribution in flight that the server lacks."""
-        offsets = self._resend_from
-        messages = (
-            record.resume(self.progress.term, offsets, self.builder.message_bytes)
-            if offsets
-            else record.resend(self.progress.term)
-        )
-        if messages:
-            self.transfers.on_upload(record.plan.round, sum(offsets))
-        return messages
 
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
@@ -504,7 +478,6 @@ class WorkerStateMachine:
             samples_per_step=samples_per_step,
         )
         self.contribution_log.add(record)
-        self.transfers.on_upload(record.plan.round, 0)
         return record.messages
 
     def _on_aggregate_chunk(self, chunk: AggregateChunk) -> list[WorkerEffect]:
@@ -566,7 +539,6 @@ class WorkerStateMachine:
             self.plan = self.open_round = None
             return [SendMessage(ResyncRequest(commit.round))]
         self._log_outcome(open_round, commit, record, mask)
-        self.transfers.on_new_global_model()
 
         indices = None if plan.selection is SelectionKind.ALL else open_round.indexer
         before, after = change
@@ -653,8 +625,6 @@ class WorkerStateMachine:
         replica = self.replica
         catch_up = snapshot.catch_up
         self.snapshot = None
-        if not catch_up.is_empty or not self.run.initialized:
-            self.transfers.on_new_global_model()
         missed_rounds = catch_up.position.round - self.last_round
         predecessor = None
         if self.membership.predecessor_may_be_active:
@@ -717,7 +687,6 @@ class WorkerStateMachine:
     def _on_snapshot_request(self, request: SnapshotRequest) -> list[WorkerEffect]:
         """Upload the worker's replica, either as the run's initial model or to a recovering server."""
         replica = self.replica
-        self.transfers.on_upload(0, request.offset)
         if request.kind is SnapshotKind.INITIAL_MODEL and replica.status is ReplicaStatus.RECEIVING:
             return [InitialModelRequested(request)]
         replica.read_own_parameters()

@@ -11,12 +11,11 @@ from dataclasses import dataclass
 from loscar_core.errors import MalformedMessageError, ModelUnavailableError
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.term_history import Position
-from loscar_core.protocol.transfer_sizes import MIN_MESSAGES_PER_STREAM
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_to_pb, position_to_pb
-from loscar_proto.rpc.outbox import MAX_LARGE_MESSAGE_DURATION_S
+from loscar_proto.rpc.outbox import MAX_LARGE_MESSAGE_DURATION_S, MIN_FRAGMENTS_PER_CALL
 from loscar_server.admission import AdmissionInterceptor, Context
 from loscar_server.nonblocking_model_copy import CopyAllocator, copy_state
 
@@ -124,7 +123,7 @@ class ModelDownloads:
         try:
             start = offset
             while start < size:
-                count = max(MIN_CHUNK_VALUES, min(max_count, (start - offset) // MIN_MESSAGES_PER_STREAM))
+                count = max(MIN_CHUNK_VALUES, min(max_count, (start - offset) // MIN_FRAGMENTS_PER_CALL))
                 payload = replica.snapshot_values(start, min(size, start + count)).tobytes()
                 chunk = pb.ModelChunk(total=size, offset=start, values=payload)
                 if start == 0:

@@ -55,12 +55,10 @@ SECOND_INTERRUPT_WINDOW_S = 5.0
 def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
     """Return the log level and message for an event that the state machine emits, or None if it is not logged."""
     match effect:
-        case fx.MemberJoined(name, _, caller, is_routine):
-            level = logging.DEBUG if is_routine else logging.INFO
-            return level, f"{name} joined" + (f" ({caller})" if caller.address else "")
-        case fx.MemberLeft(departure, is_routine):
-            level = logging.DEBUG if is_routine else logging.INFO
-            return level, f"{departure.name} left" + (f": {departure.detail}" if departure.detail else "")
+        case fx.MemberJoined(name, _, caller):
+            return logging.INFO, f"{name} joined" + (f" ({caller})" if caller.address else "")
+        case fx.MemberLeft(departure):
+            return logging.INFO, f"{departure.name} left" + (f": {departure.detail}" if departure.detail else "")
         case fx.RunStarted(position, members):
             action = f"resumed training at round {position.round}" if position.round > 0 else "started training"
             return logging.INFO, f"{action} with {members} worker{'' if members == 1 else 's'}"

@@ -13,7 +13,7 @@ import math
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import grpc
 
@@ -21,10 +21,11 @@ from loscar_core.compression.packed import load_kernels
 from loscar_core.errors import ConnectError, LoscarError, StopDeniedError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.messages import Hello, Receipt, StopRun
+from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
 from loscar_core.server.allreduce import AllReducer
+from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
@@ -35,7 +36,8 @@ from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.channel import SERVICE_NAME
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
-from loscar_proto.rpc.outbox import Outbox
+from loscar_proto.rpc.outbox import Outbox, encode_frame
+from loscar_proto.rpc.stream import RESUME_TIMEOUT_S, parse_resume_header
 from loscar_server.admission import AdmissionInterceptor, Context, slow_reader_error
 from loscar_server.config import StreamLimits
 from loscar_server.final_checkpoint import FinalCheckpointGate
@@ -118,65 +120,92 @@ class ParameterService:
     # --- streams --------------------------------------------------------------------------------------------
 
     async def handle_train_stream(self, _: AsyncIterator[bytes], context: Context) -> None:
-        """Serve one worker's `Train` stream until either side closes it."""
+        """Serve one `Train` call, which begins or resumes a worker's stream, until it ends."""
         async with self.admission.admit_member(context):
-            outbox = Outbox(self.clock, self.admission.bandwidth)
-            outbox.batch_messages = _batch_cached
-            await self._serve_stream(WorkerStream(await self.admission.identify_caller(context), outbox), context)
+            caller = await self.admission.identify_caller(context)
+            try:
+                stream = self._open_stream(caller, parse_resume_header(context.invocation_metadata()))
+            except LoscarError as error:
+                await self.admission.reject(context, error)
+            await self._serve_call(stream, context)
 
-    async def _serve_stream(self, stream: WorkerStream, context: Context) -> None:
-        peer = self.streams.add(stream)
+    def _open_stream(self, caller: CallerIdentity, resume: pb.Resume | None) -> WorkerStream:
+        """Return the stream that `resume` continues. If the server does not have it, begin a new one."""
+        stream = None if resume is None else self.streams.find_resumable(resume, caller)
+        if resume is not None and stream is not None and stream.peer in self.machine.members.by_peer:
+            if stream.outbox.resume(resume.received_bytes):
+                self.machine.on_transfer(stream.peer, self.clock())
+            stream.call_number = resume.call_number
+            stream.cancel_timeout()
+            stream.detach()  # The server may not have noticed that the previous call has broken.
+            log.debug("worker %s has resumed its stream", stream.name)
+            return stream
+        outbox = Outbox(self.clock, self.admission.bandwidth, uses_receipts=resume is not None)
+        outbox.batch_messages = _batch_cached
+        stream = self.streams.add(caller, outbox, is_resumable=resume is not None)
+        timeout_s = self.admission.limits.hello_timeout_s
+        # The network is a likelier cause than the worker, so the error is one that the worker retries.
+        error = ConnectError(f"the server received no Hello message within {timeout_s:g} s")
+        stream.set_timeout(timeout_s, partial(self._reject, stream.peer, error))
+        return stream
+
+    async def _serve_call(self, stream: WorkerStream, context: Context) -> None:
         outbox = stream.outbox
-        reader = asyncio.create_task(self._read(peer, stream, context), name=f"read {peer}")
-        writer = asyncio.create_task(self._write(peer, outbox, context), name=f"write {peer}")
+        writer = asyncio.create_task(self._write(stream, context, stream.make_resume()), name=f"write {stream.peer}")
+        reader = asyncio.create_task(self._read(stream, context), name=f"read {stream.peer}")
         # A silent peer blocks both tasks, so closing its stream needs a separate event.
-        closing = asyncio.create_task(stream.closing.wait(), name=f"closing {peer}")
+        closing = asyncio.create_task(stream.closing.wait(), name=f"closing {stream.peer}")
+        tasks = stream.tasks = (reader, writer, closing)
         try:
-            await asyncio.wait({reader, writer, closing}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if outbox.closing and outbox.error is None and not writer.done():
                 await asyncio.wait({writer}, timeout=GOODBYE_FLUSH_TIMEOUT_S)
         finally:
-            for task in (reader, writer, closing):
-                task.cancel()
             # Clean up before the next await, where this coroutine ends if the peer has canceled the call.
-            self.streams.remove(peer)
-            self._apply_effects(self.machine.on_disconnect(peer, self.clock()))
-            results = await asyncio.gather(reader, writer, closing, return_exceptions=True)
+            if stream.tasks is tasks:  # Otherwise a newer call has taken over.
+                self._on_call_ended(stream)
+            results = await asyncio.gather(*tasks, return_exceptions=True)
         for result in results:
             if isinstance(result, Exception) and not isinstance(result, (grpc.RpcError, asyncio.InvalidStateError)):
-                log.debug("stream %d ended: %r", peer, result)
+                log.debug("stream %d ended: %r", stream.peer, result)
         if outbox.error is not None:
             code, details = to_status(outbox.error)
             await context.abort(code, details)
 
-    async def _read(self, peer: int, stream: WorkerStream, context: Context) -> None:
-        first_read = asyncio.ensure_future(context.read())
-        timeout_s = self.admission.limits.hello_timeout_s
-        done, _ = await asyncio.wait({first_read}, timeout=timeout_s)
-        if not done:
-            first_read.cancel()
-            # The network is a likelier cause than the worker, so the error is one that the worker retries.
-            self._reject(peer, ConnectError(f"the server received no Hello message within {timeout_s:g} s"))
-            return
-        data = first_read.result()
-        while data is not grpc.aio.EOF and not stream.outbox.closing:
-            self.streams.bytes_in += len(data)
-            self._on_message(peer, stream, data)
-            if stream.outbox.closing:
-                return
-            data = await context.read()
+    def _on_call_ended(self, stream: WorkerStream) -> None:
+        """End the stream, unless it belongs to a member that may resume it."""
+        stream.detach()
+        if stream.id and stream.peer in self.machine.members.by_peer:
+            # Well before the lease expires, so that the departure has the right reason.
+            timeout_s = min(RESUME_TIMEOUT_S, self.machine.limits.worker_timeout_s / 3)
+            stream.set_timeout(timeout_s, partial(self._end_stream, stream))
+        else:
+            self._end_stream(stream)
 
-    def _on_message(self, peer: int, stream: WorkerStream, data: bytes) -> None:
-        now = self.clock()
+    def _end_stream(self, stream: WorkerStream) -> None:
+        self.streams.remove(stream)
+        self._apply_effects(self.machine.on_disconnect(stream.peer, self.clock()))
+
+    async def _read(self, stream: WorkerStream, context: Context) -> None:
+        while not stream.outbox.closing:
+            data = await context.read()
+            if data is grpc.aio.EOF or stream.outbox.closing:
+                return
+            self.streams.bytes_in += len(data)
+            self._on_data(stream, data)
+
+    def _on_data(self, stream: WorkerStream, data: bytes) -> None:
+        peer, now = stream.peer, self.clock()
         try:
-            message = decode_worker_message(data)
+            arrival = stream.receive(data)
+            if arrival.has_advanced:
+                self.machine.on_transfer(peer, now)
+            if arrival.message is None:
+                return
+            message = decode_worker_message(arrival.message)
             if isinstance(message, Hello):
                 stream.name = message.name
-                if message.uses_receipts:
-                    stream.outbox.use_receipts(encode_server_message)
-            stream.outbox.on_received(len(data))
-            if isinstance(message, Receipt) and not stream.outbox.on_receipt(message):
-                return  # Otherwise a stuck worker that still confirms heartbeat replies could prolong the final round.
+                stream.cancel_timeout()
             if isinstance(message, AllReduceChunk) and peer in self.machine.members.by_peer:
                 if self._all_reducer.on_chunk(self.machine.members.by_peer[peer], message, now):
                     self._poll_all_reduces()
@@ -196,12 +225,14 @@ class ParameterService:
     def _reject(self, peer: int, error: LoscarError) -> None:
         self._apply_effects(self.machine.reject(peer, error, self.clock()))
 
-    async def _write(self, peer: int, outbox: Outbox, context: Context) -> None:
+    async def _write(self, stream: WorkerStream, context: Context, resume: pb.Resume) -> None:
         def on_drained() -> None:
-            self._apply_effects(self.machine.on_outbox_empty(peer, self.clock()))
-            self._send_all_reduce_chunk(peer)
+            self._apply_effects(self.machine.on_outbox_empty(stream.peer, self.clock()))
+            self._send_all_reduce_chunk(stream.peer)
 
-        await outbox.write_all(context.write, self.streams.count_sent, on_drained)
+        if stream.id:
+            await context.write(encode_frame(pb.Frame(resume=resume)))
+        await stream.outbox.write_all(context.write, self.streams.count_sent, on_drained)
 
     def _poll_all_reduces(self) -> None:
         for peer in self._all_reducer.poll(self.clock()):
@@ -310,10 +341,7 @@ class ParameterService:
     async def wait_for_final_model_delivery(self) -> None:
         """Wait until every worker has received the final model or has disconnected."""
         while not self.machine.all_workers_synced:
-            if self.streams.by_peer:
-                await self.streams.wait_until_empty(DELIVERY_POLL_INTERVAL_S)
-            else:  # A worker whose stream was cut is about to return.
-                await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
+            await self.streams.wait_until_empty(DELIVERY_POLL_INTERVAL_S)
 
     async def wait_for_fetches(self) -> None:
         """Wait for model downloads in progress, which can take longer than `--linger` for a large model."""

@@ -123,13 +123,13 @@ class Cluster(InvariantChecker):
         if self.oracle is not None:
             self.oracle.record(contribution)
 
-    def connect(self, worker: SimWorker, server: ServerStateMachine | None = None, *, was_cut: bool = False) -> Stream:
+    def connect(self, worker: SimWorker, server: ServerStateMachine | None = None) -> Stream:
         self._peers += 1
         stream = Stream(self._peers, worker, server or self.machine)
         worker.stream = stream
         worker.error = None
         self.streams[self._peers] = stream
-        stream.up.append(worker.engine.make_hello(was_cut=was_cut))
+        stream.up.append(worker.engine.make_hello())
         return stream
 
     def connect_all(self) -> None:
@@ -257,7 +257,6 @@ class Cluster(InvariantChecker):
         if server is not self.server and server not in self.zombies:
             return
         message = stream.up.popleft()
-        stream.num_up += 1
         self.apply_effects(server, server.on_message(stream.peer, message, self.now))
 
     def transmit(self, worker: SimWorker, max_messages: int = 1) -> None:
@@ -280,7 +279,6 @@ class Cluster(InvariantChecker):
         if not stream.wire:
             return
         message = stream.wire.popleft()
-        stream.num_down += 1
         try:
             worker.receive(message)
         except RoundMismatchError:

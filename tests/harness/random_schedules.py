@@ -35,8 +35,6 @@ class RandomSchedule:
         workers: Possible numbers of workers.
         rounds: Number of rounds before the final round.
         cut: Probability that a stream breaks, at most `cuts` times.
-        stream_limits: Possible limits of a proxy: the numbers of messages up and down after which it cuts a stream. The
-            worker then reconnects at once. Each worker draws its own limits.
         kill: Probability that the server dies, at most `kills` times.
         crash: Probability that a worker crashes and is replaced, at most `crashes` times.
         kill_after_minority_commit: Kill the server only when a minority of the workers has received the last commit.
@@ -63,7 +61,6 @@ class RandomSchedule:
     workers: tuple[int, ...] = (2, 3, 4, 5)
     rounds: int = 12
     cut: float = 0.0
-    stream_limits: tuple[tuple[float, float], ...] = ()
     kill: float = 0.0
     crash: float = 0.0
     cuts: int = 12
@@ -169,7 +166,6 @@ class _Schedule:
         if chaos.unready:
             self.cluster.workers[-1].engine.membership.delay_ready_message()
         self.stop_requester: SimWorker | None = None
-        self.stream_limits: dict[SimWorker, tuple[float, float]] = {}
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
         self.stopping = False
@@ -204,8 +200,6 @@ class _Schedule:
             if not worker.stopped and self._may_disconnect(worker):
                 cluster.cut(worker, noticed=chance() < 0.5)
                 self.cuts += 1
-        if chaos.stream_limits:
-            self._enforce_stream_limits()
         for worker in cluster.workers:
             if (
                 worker.stream is None
@@ -250,18 +244,6 @@ class _Schedule:
             self._heartbeat_and_jump_clock()
         elif cluster.config.density is None and chance() < 0.03:
             self._send_heartbeat(self.random.choice(cluster.workers))
-
-    def _enforce_stream_limits(self) -> None:
-        cluster = self.cluster
-        for worker in cluster.workers:
-            if worker not in self.stream_limits:
-                self.stream_limits[worker] = self.random.choice(self.chaos.stream_limits)
-            stream, (max_up, max_down) = worker.stream, self.stream_limits[worker]
-            if stream is not None and not worker.stopped and (stream.num_up >= max_up or stream.num_down >= max_down):
-                stream.up.clear()
-                cluster.cut(worker, noticed=self.random.random() < 0.5)
-                cluster.connect(worker, stream.server, was_cut=True)
-                cluster.faults += 1
 
     def _restart_majority(self) -> None:
         """Restart a majority of the workers. The server survives, so no committed progress is lost."""

@@ -37,8 +37,6 @@ class Stream:
     up: deque[WorkerMessage] = field(default_factory=deque)
     outbox: deque[ServerMessage] = field(default_factory=deque)
     wire: deque[ServerMessage] = field(default_factory=deque)
-    num_up: int = 0
-    num_down: int = 0
     """Numbers of messages that the stream has delivered."""
     closing: bool = False
     """Whether the server has closed the stream. Queued messages are still delivered."""

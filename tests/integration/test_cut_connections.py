@@ -7,7 +7,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,17 +18,16 @@ import pytest
 from cutting_relay import cutting_relay
 from paths import HARNESS
 from processes import Processes
-from raw_client import NO_BUFFERS, make_engine, make_layout
+from raw_client import NO_BUFFERS, make_layout
 
 from loscar._sync import retry_policy
-from loscar._sync.allreduce import AllReduce
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConnectError
-from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
@@ -50,7 +49,9 @@ LIMIT = 100_000
 
 
 @contextlib.asynccontextmanager
-async def serve(rounds: int | None = None, **limits: Any) -> AsyncIterator[tuple[ParameterService, int]]:
+async def serve(
+    rounds: int | None = None, on_effect: Callable[[fx.ServerEffect], None] = lambda _: None, **limits: Any
+) -> AsyncIterator[tuple[ParameterService, int]]:
     """Yield a service with dense float32 rounds, and its port."""
     config = RunConfig(
         rounds=rounds,
@@ -60,7 +61,7 @@ async def serve(rounds: int | None = None, **limits: Any) -> AsyncIterator[tuple
         local_steps=1,
     )
     machine = ServerStateMachine(config, ServerLimits(**limits), b"r" * 16, time.monotonic())
-    service = ParameterService(machine, None, lambda _: None)
+    service = ParameterService(machine, None, on_effect)
     server = grpc.aio.server(options=SERVER_OPTIONS)
     server.add_generic_rpc_handlers([service.make_rpc_handler()])
     port = server.add_insecure_port("127.0.0.1:0")
@@ -96,8 +97,10 @@ def test_run_finishes_although_no_stream_carries_a_model_or_a_round(
 ) -> None:
     monkeypatch.setattr(retry_policy, "INITIAL_BACKOFF_S", 0.01)
 
+    events: list[fx.ServerEffect] = []
+
     async def main() -> None:
-        async with serve(rounds=1, min_workers=2) as (service, port):
+        async with serve(rounds=1, on_effect=events.append, min_workers=2) as (service, port):
             async with cutting_relay(port, **{direction: LIMIT}) as address:  # type: ignore[arg-type]
                 engines = await asyncio.gather(run_worker(address, 0), run_worker(address, 1))
             assert service.machine.replica is not None
@@ -107,6 +110,7 @@ def test_run_finishes_although_no_stream_carries_a_model_or_a_round(
                 assert engine.contribution_log.records[2].subtracted_mask == 0b1111  # All buckets of the final round.
 
     asyncio.run(main())
+    assert sum(isinstance(event, fx.MemberJoined) for event in events) == 2
     assert "lost before training began" in caplog.text
     assert caplog.text.count("connected again") <= 2 * retry_policy.MAX_LOGGED_RECONNECTS
 
@@ -128,32 +132,6 @@ def test_worker_gives_up_and_names_the_mtu_if_large_messages_never_arrive(direct
             assert MTU_ADVICE in raised.value.hint
 
     asyncio.run(main())
-
-
-@pytest.mark.slow
-def test_all_reduce_that_fits_into_no_stream_fails_after_its_timeout() -> None:
-    async def main() -> None:
-        async with serve(min_workers=1) as (_, port), cutting_relay(port, up=LIMIT) as address:
-            connection = Connection(make_engine("w", 8), ConnectionOptions(address), WorkerReport)
-            call = AllReduce(AllReduceChunk(1, "large", SIZE, "float32", 0.5, 1), np.zeros(SIZE, np.float32))
-            connection.start_all_reduce(call)
-            running = asyncio.create_task(connection.run(lambda _: None))
-            with pytest.raises(ConnectError, match="every stream was cut"):
-                await asyncio.wait_for(asyncio.wrap_future(call.future), 60)
-            connection.leave(LeaveReason.FINISHED)
-            await running
-
-    asyncio.run(main())
-
-
-@pytest.mark.parametrize("was_cut", [False, True])
-def test_timeout_of_an_all_reduce_begins_again_only_after_a_single_cut(was_cut: bool) -> None:
-    call = AllReduce(AllReduceChunk(1, "small", 1, "float32", 60.0, 1), np.zeros(1, np.float32))
-    call.next_chunk(4)
-    call.restart(was_cut=was_cut)
-    chunk = call.next_chunk(4)
-    assert chunk is not None
-    assert (chunk.timeout_s < 60.0) == was_cut
 
 
 async def wait_for_model(service: ParameterService) -> None:

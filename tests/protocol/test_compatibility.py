@@ -23,7 +23,7 @@ from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "ace6e9b1",
+    "messages": "6966453d",
     "values": "b8353d82",
     "indices": "d8863ca5",
     "selections": "734574ae",

@@ -81,7 +81,7 @@ def test_final_round_waits_for_a_returning_straggler_whose_download_is_cut(downl
     run.cut(slow)
     run.pass_time(1)
     run.turn(fast)
-    run.connect(slow, was_cut=True)
+    run.connect(slow)
     run.run_until_finished()
     assert (
         run.replica.inclusion.latest_for_worker(slow.engine.membership.incarnation).round == run.replica.position.round

@@ -10,7 +10,7 @@ from scripted_server import ScriptedServer
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.protocol.messages import Receipt, SnapshotChunk, SnapshotKind, SnapshotRequest
+from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
@@ -44,9 +44,9 @@ def test_final_round_waits_while_an_upload_advances() -> None:
 
 def test_final_round_waits_while_a_download_advances_and_no_longer() -> None:
     server = server_in_final_round()
-    for count in range(1, 4):
+    for _ in range(3):
         server.tick(server.now + 0.9 * ROUND_TIMEOUT_S)
-        server.send(2, Receipt(count, 0))
+        server.machine.on_transfer(2, server.now)
     assert server.member(2).state is MemberState.ACTIVE
     server.tick(server.now + ROUND_TIMEOUT_S)
     assert server.member(2).state is MemberState.SUSPENDED
@@ -105,7 +105,7 @@ def test_worker_that_returns_within_a_round_counts_once_in_the_mean() -> None:
     """Otherwise the updates of a straggler, whose rounds open at any time, would get too little weight."""
     server = ScriptedServer().start(1, 2)
     server.drop(1)
-    server.hello(3, "w1", was_cut=True)
+    server.hello(3, "w1")
     while server.member(3).replication.transfer is not None:
         server.drained(3)
     server.ready(3)
@@ -153,7 +153,7 @@ def test_long_final_round_still_waits_for_a_worker_whose_stream_is_cut(num_cuts:
         server.drop(peer)
         server.tick(server.now + 1)
         assert server.round < final_round
-        server.hello(peer + 1, "w2", was_cut=True)
+        server.hello(peer + 1, "w2")
         while server.member(peer + 1).replication.transfer is not None:
             server.drained(peer + 1)
         server.ready(peer + 1)

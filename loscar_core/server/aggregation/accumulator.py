@@ -289,7 +289,6 @@ class RoundAccumulator:
             self._sums.append(BucketSum(bucket, wire_dtype, keeps_encoded))
         self._num_open = len(self._sums)
         self._run_steps: dict[int, int] = {}  # The plausible part of `Contribution.run_steps`, by slot.
-        self._interrupted_slots: set[int] = set()
         self._replica = replica
         self.residual = residual
         self._weight_fn = weight_fn
@@ -326,10 +325,6 @@ class RoundAccumulator:
 
     def has_received_all_buckets(self, slot: int) -> bool:
         return all(slot in state.received for state in self._sums)
-
-    def has_values_from(self, slot: int) -> bool:
-        """Return whether `slot` has completed any bucket."""
-        return any(slot in state.received for state in self._sums)
 
     def has_sent_values(self, slot: int) -> bool:
         """Return whether the complete contribution of `slot` has changes in more than half of the parameter buckets."""
@@ -375,23 +370,6 @@ class RoundAccumulator:
         for state in self._sums:
             state.incoming.pop(slot, None)
 
-    def keep_partial_contribution(self, slot: int) -> None:
-        """Keep the incomplete upload of a worker whose stream was cut. The worker may continue it or begin again."""
-        self._interrupted_slots.add(slot)
-
-    def resend_offsets(self, slot: int) -> tuple[int, ...]:
-        """Return, for each bucket, the offset from which the round still needs the values of the worker in `slot`."""
-        return tuple(
-            state.bucket.size
-            if slot in state.received or state.aggregate_chunks is not None
-            else self._num_received(state, slot)
-            for state in self._sums
-        )
-
-    def _num_received(self, state: BucketSum, slot: int) -> int:
-        """Return the number of values that have arrived of a worker's incomplete update for one bucket."""
-        return state.incoming[slot].filled if slot in state.incoming else 0
-
     def add(self, slot: int, message: Contribution) -> bool:
         """Add one chunk of the contribution of `slot` to its bucket.
 
@@ -419,11 +397,6 @@ class RoundAccumulator:
             self._run_steps[slot] = min(message.run_steps, self._replica.steps + max_rise)
         if message.update_steps:
             self._stepped_slots.add(slot)
-        # Other buckets may come first, so only a chunk of the incomplete one shows whether the worker begins again.
-        if slot in self._interrupted_slots and self._num_received(state, slot):
-            self._interrupted_slots.remove(slot)
-            if message.offset == 0:
-                self.drop_partial_contribution(slot)
         if state.bucket.is_buffer:
             return self._add_dense_chunk(state, slot, message)
         return self._add_parameter_chunk(state, slot, message)

@@ -75,10 +75,6 @@ class TopKAccumulator(RoundAccumulator):
             index: total for index, total in announced.items() if self.has_received_bucket(slot, index)
         }
 
-    def _num_received(self, state: BucketSum, slot: int) -> int:
-        upload = self._uploads.get((state.bucket.index, slot))
-        return super()._num_received(state, slot) if upload is None else upload.filled
-
     def _add_parameter_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
         bucket = state.bucket
         key = bucket.index, slot

@@ -12,14 +12,13 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from loscar_core.backports import StrEnum
 from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
-from loscar_core.protocol.messages import AggregateChunk, Heartbeat, Hello, PartialSnapshot, WorkerReport
+from loscar_core.protocol.messages import Heartbeat, Hello, PartialSnapshot, WorkerReport
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.aggregation.aggregator import Aggregator
@@ -28,13 +27,6 @@ from loscar_core.server.config import ServerLimits
 
 MIN_DEADLINE_S = 10.0
 """Lower bound of a member's deadline, so that a pause of a few seconds does not count as a failure."""
-
-RECONNECT_GRACE_S = 5.0
-"""How long the server waits for a worker whose stream was cut again, since it came back at once the last time."""
-
-MAX_LOGGED_CUTS = 3
-MAX_CUT_INTERVAL_S = 600.0
-"""The log shows at most `MAX_LOGGED_CUTS` consecutive cuts of streams that were younger than this."""
 
 MAX_LATENCY_SAMPLES = 16
 RECENT_LATENCY_SAMPLES = 3
@@ -119,8 +111,7 @@ class SnapshotTransfer:
 
     Attributes:
         stale: The blocks that have yet to be queued.
-        batch_size: Number of values that are queued at a time. It begins small, because a message that the end of a
-            stream interrupts is lost entirely.
+        batch_size: Number of values that are queued at a time.
         last_sent_s: Server time at which the last batch was queued.
     """
 
@@ -145,8 +136,6 @@ class ReplicationProgress:
         snapshot_acked: Whether the member acknowledged the latest catch-up. Until then, its heartbeats describe an
             older replica.
         load_deadline_s: Server time until which the member may be silent while it loads a snapshot.
-        has_started: Whether the stream has been sent a catch-up.
-        deferred_chunks: Aggregates of the open round that the member is sent only just before the commit.
     """
 
     state: ReplicationState = ReplicationState.PAUSED
@@ -159,8 +148,6 @@ class ReplicationProgress:
     resync_sent: bool = False
     snapshot_acked: bool = False
     load_deadline_s: float = -math.inf
-    has_started: bool = False
-    deferred_chunks: Sequence[AggregateChunk] = ()
 
     def on_round_queued(self, round_: int, num_bytes: int) -> None:
         """Record that the aggregate and the commit of a round were added to the worker's send queue."""
@@ -171,10 +158,6 @@ class ReplicationProgress:
     def on_outbox_empty(self) -> None:
         self.backlog_rounds = self.backlog_bytes = 0
         self.resync_sent = False
-
-    def pop_deferred_chunks(self) -> Sequence[AggregateChunk]:
-        chunks, self.deferred_chunks = self.deferred_chunks, ()
-        return chunks
 
 
 @dataclass(slots=True)
@@ -196,8 +179,6 @@ class MemberStats:
         speed: Step time and round-trip time, estimated from all its heartbeats.
         local_steps: Local steps of its last contribution.
         overlap_steps: Overlap steps reported with its last contribution.
-        num_cuts: Number of consecutive young streams that were cut before this one.
-        is_download_stalled: Whether an entire stream has ended without advancing the catch-up that is in progress.
     """
 
     joined_s: float = 0.0
@@ -214,9 +195,6 @@ class MemberStats:
     speed: WorkerSpeedEstimator = field(default_factory=WorkerSpeedEstimator)
     local_steps: int = 0
     overlap_steps: int = 0
-    num_cuts: int = 0
-    is_download_stalled: bool = False
-    _download_remaining: tuple[int, int] | None = None
     _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     @property
@@ -231,23 +209,6 @@ class MemberStats:
         self._latencies_s = previous._latencies_s
         self.latency_s = previous.latency_s
         self.recent_latency_s = previous.recent_latency_s
-        self.is_download_stalled = previous.is_download_stalled
-        self._download_remaining = previous._download_remaining
-
-    def continue_after_cut(self, previous: MemberStats) -> None:
-        """Take over all measurements of a stream that was cut, because streams may be too short to repeat them."""
-        self.num_cuts = previous.num_cuts + 1 if self.joined_s < previous.joined_s + MAX_CUT_INTERVAL_S else 1
-        self.last_contribution_s = previous.last_contribution_s
-        self.rounds_missed = previous.rounds_missed
-        self.report = previous.report
-        self.speed = previous.speed
-
-    def record_interrupted_download(self, num_stale_values: int, num_missed_rounds: int) -> None:
-        """Record what a reconnected worker still lacks of its catch-up, and whether that is less than the last time."""
-        remaining = num_stale_values, num_missed_rounds
-        if self._download_remaining is not None and remaining >= self._download_remaining:
-            self.is_download_stalled = True
-        self._download_remaining = remaining
 
     def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None, now: float) -> None:
         """Store a worker's heartbeat. Its staleness is measured against `committed_round`, unless that is None."""
@@ -320,11 +281,6 @@ class Member:
         """Whether the member is sent the aggregates and commits of new rounds."""
         return self.replication.state is not ReplicationState.PAUSED
 
-    @property
-    def is_cut_often(self) -> bool:
-        """Whether the worker reconnects so often that the log omits it."""
-        return self.stats.num_cuts > MAX_LOGGED_CUTS
-
     def deadline_s(self, limits: ServerLimits, size_ratio: float = 1.0) -> float:
         """Return how many seconds a round waits for this member once the workers are due to send their updates.
 
@@ -393,8 +349,6 @@ class Member:
         progress = self.replication
         progress.transfer = transfer
         progress.sent_round = round_
-        progress.has_started = True
-        progress.deferred_chunks = ()
         progress.partial_snapshot = None
         progress.snapshot_acked = False
         progress.backlog_rounds = progress.backlog_bytes = 0
@@ -407,8 +361,6 @@ class Member:
     def acknowledge_snapshot(self, round_: int) -> None:
         """Record that the worker has loaded the model values that it lacked, and is now at `round_`."""
         self.stats.merged_round = round_
-        self.stats.is_download_stalled = False
-        self.stats._download_remaining = None
         self.replication.snapshot_acked = True
 
     def become_ready(self) -> None:
@@ -435,7 +387,6 @@ class Member:
         self.become_suspended()
         self._set_replication(ReplicationState.PAUSED)
         self.replication.transfer = None
-        self.replication.deferred_chunks = ()
 
     def _set_state(self, state: MemberState) -> None:
         assert state is self.state or state in MEMBER_TRANSITIONS[self.state], f"from {self.state} to {state}"

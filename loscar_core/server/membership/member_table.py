@@ -18,7 +18,7 @@ from loscar_core.protocol.worker_identity import (
     worker_id_of,
 )
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.member import RECONNECT_GRACE_S, CallerIdentity, Member, MemberState, MemberStats
+from loscar_core.server.membership.member import CallerIdentity, Member, MemberState, MemberStats
 
 MAX_WORKER_NAME_LENGTH = 200
 MAX_REMEMBERED_REPLACED_WORKERS = 4096
@@ -202,7 +202,6 @@ class MemberTable:
         chunk_bytes: Size of the aggregate messages that are broadcast to the members.
         join_wait_start_s: Server time of the latest join, or at which the server got the global model, if later.
         first_loss_s: Server time at which a worker was first absent after all expected workers had joined, or None.
-        reconnect_deadline_s: Server time until which a worker whose stream was cut again is expected back.
     """
 
     def __init__(self, limits: ServerLimits, now: float) -> None:
@@ -213,7 +212,6 @@ class MemberTable:
         self.chunk_bytes = limits.sizes.message_bytes
         self.join_wait_start_s = now
         self.first_loss_s: float | None = None
-        self.reconnect_deadline_s = now
         self.names = NameRegistry()
         self._by_last_seen: OrderedDict[int, Member] = OrderedDict()  # The member that was silent longest is first.
         self._sorted_by_slot: list[Member] | None = None  # A cache, which every join and departure resets.
@@ -295,19 +293,14 @@ class MemberTable:
         """Add a worker that `admit` has accepted. Any member of the same name must have been removed."""
         self.slots.expire_reservations(now)
         previous = self.departures.pop_stats(worker_id_of(hello.incarnation))
-        if previous is None:
-            hello = replace(hello, was_cut=False)  # The previous stream led to another server process.
         member = Member(peer, hello, self.slots.assign(hello), last_seen_s=now, caller=caller)
         if previous is not None:
             member.stats.copy_from_previous_connection(previous)
-            if hello.was_cut:
-                member.stats.continue_after_cut(previous)
         self.by_peer[peer] = self._by_last_seen[peer] = member
         self.names.add(member)
         self._sorted_by_slot = None
         self._peak_size = max(self._peak_size, len(self))
-        if not hello.was_cut:  # Otherwise a proxy that cuts streams could postpone the start forever.
-            self.join_wait_start_s = now
+        self.join_wait_start_s = now
         self._track_first_loss(now)
         return member
 
@@ -317,8 +310,6 @@ class MemberTable:
         self.names.remove(member)
         self._sorted_by_slot = None
         member.become_gone()
-        if member.hello.was_cut and reason is LeaveReason.STREAM_CLOSED:
-            self.reconnect_deadline_s = now + RECONNECT_GRACE_S
         capacity = self._peak_size + SPARE_WORKER_SLOTS
         self.slots.release(member.slot, now + self._limits.slot_ttl_s, capacity)
         self._track_first_loss(now)

@@ -218,8 +218,7 @@ class ServerState:
 
     def remove(self, member: Member, reason: LeaveReason, detail: str, *, exits: bool = False) -> None:
         """Remove a member without closing its stream. If `exits` is true, the worker is not expected to return."""
-        is_routine = member.is_cut_often and reason is LeaveReason.STREAM_CLOSED
-        self.effects.append(fx.MemberLeft(self.members.remove(member, reason, detail, self.now), is_routine))
+        self.effects.append(fx.MemberLeft(self.members.remove(member, reason, detail, self.now)))
         if reason is LeaveReason.STREAM_CLOSED:
             self.data_dispatcher.on_disconnect(member.worker_id, self.now)
         else:

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterator
 import numpy as np
 
 from loscar_core.errors import DivergedError, LoscarError
-from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, ResyncRequest, WorkerMessage
@@ -174,30 +173,7 @@ class Training(PhaseHandler):
         if member.hello.position.term > 0 and member.straggler_aggregator is None:
             # However long the worker was away, it has progress for which the final round must wait.
             self.aggregator.disconnected.add(member.worker_id, member.name, member.hello.position.round, self.now)
-        self.aggregator.on_member_joined(member)
-        if (partial := hello.partial_snapshot) is not None and member.straggler_aggregator is None:
-            num_missed_rounds = self.aggregator.replica.position.round - partial.position.round
-            member.stats.record_interrupted_download(count_values(partial.stale), num_missed_rounds)
-            if member.stats.is_download_stalled:
-                self._freeze_model_for(member)
         self.server.emit(*self._catch_up.on_join(member, hello, self.now))
-
-    def _freeze_model_for(self, member: Member) -> None:
-        """Give a worker a model to download that does not change, because the rounds outdate what each stream brings.
-
-        A straggler has a replica of its own. If the worker cannot become one, the open round waits for its download.
-        """
-        accumulator, barrier = self.aggregator.open_round, self.aggregator.barrier
-        if accumulator is None or barrier is None:
-            return
-        position, partial = self.aggregator.replica.position, member.hello.partial_snapshot
-        has_changed = position.round > 0 and partial is not None and partial.position != position
-        if has_changed and accumulator.plan.kind.is_regular and not accumulator.has_values_from(member.slot):
-            self._demote(member)
-        if member.straggler_aggregator is not None:
-            barrier.release(member)
-        elif straggler_unsupported_reason(self.aggregator):
-            barrier.hold_for(member)
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
         self.aggregator.on_member_left(member, self.now, permanently=permanently)
@@ -398,8 +374,6 @@ class Training(PhaseHandler):
         messages = straggler.aggregate_received_buckets(
             server.terms.current, self.elapsed_s(self.now), self.now, member.replication.chunk_bytes
         )
-        if accumulator.is_complete:
-            messages = [*member.replication.pop_deferred_chunks(), *messages]
         for message in messages:
             server.send(member, message)
         if straggler.open_round is not accumulator:
@@ -496,7 +470,7 @@ class Training(PhaseHandler):
                     self._reduce(accumulator, buckets)
                 case RestartRound(returned):
                     self._restart(accumulator.plan, returned)
-                case WaitForWorkers(deadlines, is_routine=False):
+                case WaitForWorkers(deadlines):
                     self._log_final_round_wait(deadlines)
                 case NoWorkers():
                     self._on_no_workers(barrier)

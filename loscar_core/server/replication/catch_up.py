@@ -22,7 +22,6 @@ from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
     Hello,
-    OpenRound,
     ServerMessage,
     SnapshotChunk,
     SnapshotKind,
@@ -162,24 +161,13 @@ class CatchUpSender:
             num_replayed=num_replayed,
             stale=stale,
         )
-        # After the first catch-up of a stream, the offsets could be outdated by chunks that are in flight.
-        resumes_upload = member.hello.was_cut and not member.replication.has_started
         member.start_streaming(state.position.round, SnapshotTransfer(stale, self._min_batch_size) if stale else None)
         messages: list[ServerMessage] = [announcement]
         if num_replayed:
             messages += log.chunks(state.position.round - num_replayed, state.position.round)
             self._allow_time_to_load(member, now)
         opened = aggregator.messages_announcing_open_round(self._clock.elapsed_s(now))
-        if resumes_upload and opened and isinstance(opened[0], OpenRound):
-            opened[0] = replace(opened[0], resend_from=self._aggregator.resend_offsets(member))
-        messages += opened[:1]
-        aggregates = [message for message in opened if isinstance(message, AggregateChunk)]
-        if not self._withholds_aggregates(member):
-            # After a cut, the same aggregates might use up every stream before the worker has sent anything.
-            if member.hello.was_cut:
-                member.replication.deferred_chunks = aggregates
-            else:
-                messages += aggregates
+        messages += opened[:1] if self._withholds_aggregates(member) else opened
         if (transfer := member.replication.transfer) is not None:
             messages += self._next_blocks(member, transfer, now)
         return [SendToPeers((member.peer,), message) for message in messages]
@@ -278,19 +266,14 @@ class CatchUpSender:
 
     def send_deferred_aggregates(self, accumulator: RoundAccumulator) -> list[ServerEffect]:
         """Send the averages of a complete round that were held back, omitting the values of stale blocks."""
-        sends = [
-            SendToPeers((member.peer,), chunk)
-            for member in self._members.by_peer.values()
-            if member.replication.deferred_chunks and member.straggler_aggregator is None
-            for chunk in member.replication.pop_deferred_chunks()
-        ]
         stale_by_peer = {
             peer: member.replication.transfer.stale
             for peer, member in self._members.by_peer.items()
             if member.replication.transfer is not None and self._withholds_aggregates(member)
         }
         if not stale_by_peer:
-            return list(sends)
+            return []
+        sends = []
         for chunk in accumulator.aggregated_chunks():
             bucket = accumulator.buckets[chunk.bucket]
             skipping: tuple[int, ...] = ()

@@ -2,8 +2,7 @@
 
 A bucket of the round closes (is averaged) when every active participant has either sent it or passed its deadline, and
 enough participants have sent it. The final round of a run also waits for stragglers and for disconnected workers that
-may return, since no later round could include their training. Any round waits briefly for a participant whose streams
-are cut again and again, or it would never include the end of that worker's contributions.
+may return, since no later round could include their training.
 
 `RoundBarrier.decide` changes nothing. The caller passes its result to `RoundBarrier.record_decision` and then
 carries it out.
@@ -48,13 +47,9 @@ class RestartRound:
 
 @dataclass(frozen=True, slots=True)
 class WaitForWorkers:
-    """The decision to delay the round for absent workers, each until its time in `deadlines` (by ID).
-
-    `is_routine` is set if their streams were cut. Otherwise the round is a final one.
-    """
+    """The decision to delay the final round for absent workers, each until its time in `deadlines` (by ID)."""
 
     deadlines: Mapping[bytes, float]
-    is_routine: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +105,6 @@ class RoundBarrier:
         self.pending_workers: Mapping[bytes, float] = {}  # Deadlines of the last decision, if it was `WaitForWorkers`.
         self.no_workers_since_s: float | None = None  # Start of the current series of `NoWorkers` decisions.
         self._final_bucket_s = -math.inf  # When a final round last received a bucket.
-        self._held_until_s: dict[bytes, float] = {}  # By the ID of a worker whose stream was cut.
         # These caches avoid a scan of thousands of members for every message.
         self._awaited: list[Member] = []
         self._blocked_until_s = -math.inf
@@ -149,8 +143,6 @@ class RoundBarrier:
             stopping: Whether the run is ending.
             stragglers_pending: Whether a connected straggler has not sent its last update yet.
         """
-        if held := {worker_id: until_s for worker_id, until_s in self._held_until_s.items() if now < until_s}:
-            return WaitForWorkers(held, is_routine=True)
         active = self.active_participants()
         if not active:
             if not self._members.available():
@@ -228,15 +220,6 @@ class RoundBarrier:
             if is_missing and self._is_participant(member) and now < self._deadline_of(member):
                 return
             self._awaited.pop()
-
-    def hold_for(self, member: Member, until_s: float = math.inf) -> None:
-        """Close no bucket until `release` is called for this worker, `until_s` passes, or the round times out."""
-        since_s = max(self.timing.pause_end_s, self._final_bucket_s)
-        self._held_until_s[member.worker_id] = min(until_s, since_s + self._limits.round_timeout_s)
-
-    def release(self, member: Member) -> None:
-        """Undo `hold_for`."""
-        self._held_until_s.pop(member.worker_id, None)
 
     def on_member_returned(self) -> None:
         """Discard the cached timeouts, because a participant has become active again."""

@@ -40,7 +40,7 @@ from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
-from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, RECONNECT_GRACE_S, Member, MemberState
+from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, Member, MemberState
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 
@@ -279,54 +279,23 @@ class SyncAggregator(Aggregator):
         accumulator = self.aggregator_for(member).open_round
         return accumulator is not None and accumulator.slots.get(member.slot) == member.incarnation
 
-    def on_member_joined(self, member: Member) -> None:
-        """Drop the incomplete upload of a worker's earlier stream, unless the worker is going to continue it."""
-        accumulator = self.aggregator_for(member).open_round
-        if accumulator is not None and self._is_participant(member) and not member.hello.was_cut:
-            accumulator.drop_partial_contribution(member.slot)
-
-    def resend_offsets(self, member: Member) -> tuple[int, ...]:
-        """Return, for each bucket of the worker's open round, the offset from which the round needs its values."""
-        accumulator = self.aggregator_for(member).open_round
-        if accumulator is None:
-            return ()
-        if self._is_participant(member):
-            return accumulator.resend_offsets(member.slot)
-        return tuple(bucket.size for bucket in accumulator.buckets) if member.is_contributing else ()
-
     def on_member_returned(self, member: Member) -> None:
         """Let the open round wait again for one of its participants that has reconnected and caught up."""
-        if self.barrier is None:
-            return
-        self.barrier.release(member)
-        if self._is_participant(member):
+        if self.barrier is not None and self._is_participant(member):
             member.become_active()
             self.barrier.on_member_returned()
 
     def on_member_left(self, member: Member, now: float, *, permanently: bool) -> None:
-        """Expect a departed worker back unless it has left permanently.
-
-        If its previous stream was cut too, keep its incomplete upload and hold the round. Otherwise drop the upload.
-        """
+        """Expect a departed worker back unless it has left permanently."""
         accumulator = self.aggregator_for(member).open_round
-        is_participant = self._is_participant(member)
-        returns_at_once = member.hello.was_cut and not permanently
-        if accumulator is not None and is_participant:
-            if returns_at_once:
-                accumulator.keep_partial_contribution(member.slot)
-            else:
-                accumulator.drop_partial_contribution(member.slot)
+        if accumulator is not None and self._is_participant(member):
+            accumulator.drop_partial_contribution(member.slot)
             round_ = self.replica.position.round if member.straggler_aggregator else accumulator.plan.round
             self.disconnected.add(member.worker_id, member.name, round_, now)
         if permanently:
             self.disconnected.remove(member)
         else:
             self.disconnected.renew(member, now)
-        if self.barrier is not None:
-            self.barrier.release(member)
-            is_needed = is_participant or member.stats.is_download_stalled
-            if returns_at_once and is_needed and member.straggler_aggregator is None:
-                self.barrier.hold_for(member, now + RECONNECT_GRACE_S)
 
     @property
     def is_final_round(self) -> bool:

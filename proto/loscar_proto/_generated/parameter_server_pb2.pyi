@@ -30,7 +30,7 @@ SNAPSHOT_KIND_CATCH_UP: SnapshotKind
 SNAPSHOT_KIND_REPLICA: SnapshotKind
 
 class WorkerMessage(_message.Message):
-    __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "all_reduce", "receipt")
+    __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "all_reduce", "frame")
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -41,7 +41,7 @@ class WorkerMessage(_message.Message):
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_HEADER_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
-    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    FRAME_FIELD_NUMBER: _ClassVar[int]
     contribution: Contribution
     heartbeat: Heartbeat
     hello: Hello
@@ -52,11 +52,11 @@ class WorkerMessage(_message.Message):
     leave: Leave
     snapshot_header: SnapshotHeader
     all_reduce: AllReduceChunk
-    receipt: Receipt
-    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+    frame: Frame
+    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "all_reduce", "receipt", "batched")
+    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "all_reduce", "frame", "batched")
     AGGREGATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -70,7 +70,7 @@ class ServerMessage(_message.Message):
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LOG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
-    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    FRAME_FIELD_NUMBER: _ClassVar[int]
     BATCHED_FIELD_NUMBER: _ClassVar[int]
     aggregate_chunk: AggregateChunk
     commit: Commit
@@ -85,9 +85,19 @@ class ServerMessage(_message.Message):
     stop_run: StopRun
     log_message: LogMessage
     all_reduce: AllReduceResult
-    receipt: Receipt
+    frame: Frame
     batched: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+
+class Frame(_message.Message):
+    __slots__ = ("receipt", "fragment", "resume")
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
+    RESUME_FIELD_NUMBER: _ClassVar[int]
+    receipt: Receipt
+    fragment: Fragment
+    resume: Resume
+    def __init__(self, receipt: _Optional[_Union[Receipt, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ...) -> None: ...
 
 class Receipt(_message.Message):
     __slots__ = ("received_bytes", "timestamp_ns")
@@ -96,6 +106,26 @@ class Receipt(_message.Message):
     received_bytes: int
     timestamp_ns: int
     def __init__(self, received_bytes: _Optional[int] = ..., timestamp_ns: _Optional[int] = ...) -> None: ...
+
+class Fragment(_message.Message):
+    __slots__ = ("data", "is_first", "is_last")
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    is_first: bool
+    is_last: bool
+    def __init__(self, data: _Optional[bytes] = ..., is_first: bool = ..., is_last: bool = ...) -> None: ...
+
+class Resume(_message.Message):
+    __slots__ = ("stream_id", "received_bytes", "call_number")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CALL_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    stream_id: bytes
+    received_bytes: int
+    call_number: int
+    def __init__(self, stream_id: _Optional[bytes] = ..., received_bytes: _Optional[int] = ..., call_number: _Optional[int] = ...) -> None: ...
 
 class TensorSpec(_message.Message):
     __slots__ = ("name", "shape", "dtype", "non_persistent", "fingerprint", "aliases")
@@ -246,7 +276,7 @@ class RunConfig(_message.Message):
     def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "uses_receipts", "is_bandwidth_limited", "was_cut")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "is_bandwidth_limited")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -268,9 +298,7 @@ class Hello(_message.Message):
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     INCLUSION_FIELD_NUMBER: _ClassVar[int]
-    USES_RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
-    WAS_CUT_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -292,10 +320,8 @@ class Hello(_message.Message):
     config: RunConfig
     elapsed_s: float
     inclusion: InclusionTable
-    uses_receipts: bool
     is_bandwidth_limited: bool
-    was_cut: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ..., was_cut: bool = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., is_bandwidth_limited: bool = ...) -> None: ...
 
 class Block(_message.Message):
     __slots__ = ("start", "stop")
@@ -662,16 +688,14 @@ class CatchUp(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., steps: _Optional[int] = ..., resumes: bool = ..., num_replayed: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class OpenRound(_message.Message):
-    __slots__ = ("plan", "elapsed_s", "pause_ms", "resend_from")
+    __slots__ = ("plan", "elapsed_s", "pause_ms")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
-    RESEND_FROM_FIELD_NUMBER: _ClassVar[int]
     plan: Plan
     elapsed_s: float
     pause_ms: int
-    resend_from: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ..., resend_from: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ...) -> None: ...
 
 class SlotAssignment(_message.Message):
     __slots__ = ("slot", "incarnation")

@@ -15,7 +15,6 @@ from collections import deque
 from typing import NamedTuple
 
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.messages import Receipt
 
 TARGET_QUEUE_DELAY_S = 1.0
 """Time in the buffers between sender and receiver up to which the window grows."""
@@ -30,6 +29,9 @@ the streams that share its tunnel.
 MIN_WINDOW_BYTES = 64 << 10
 """The initial and the smallest window."""
 
+MAX_WINDOW_BYTES = 32 << 20
+"""The largest window. It bounds the memory of a sender, which keeps its unconfirmed messages."""
+
 WINDOW_GROWTH_FACTOR = 4
 """A receipt raises the window to at most this multiple of the bytes in flight, since a burst can exceed the rate."""
 
@@ -40,6 +42,7 @@ MAX_CLOCK_DRIFT = 2e-4
 """Largest relative difference that is expected between the speeds of two machines' clocks."""
 
 MAX_TRACKED_MESSAGES = 4096
+"""Number of unconfirmed messages at which a sender stops, however small they are."""
 
 MIN_RECEIPT_BYTES = 16 << 10
 """Number of received bytes below which no receipt is sent. It must be less than `MIN_WINDOW_BYTES`."""
@@ -47,8 +50,18 @@ MIN_RECEIPT_BYTES = 16 << 10
 RECEIPT_INTERVAL_S = 0.25
 """Time between two receipts while the rate is steady. More frequent receipts would cost a busy server CPU time."""
 
+PROMPT_RECEIPT_BYTES = 2 << 20
+"""Number of unconfirmed bytes from which a receipt does not wait for that interval, so that the sender frees them."""
+
 MAX_BURST_S = 0.25
 """Length of unused time that a bandwidth limit lets a stream make up for."""
+
+
+class Receipt(NamedTuple):
+    """Confirms a stream's first `received_bytes`, the last of which the receiver accepted at `timestamp_ns`."""
+
+    received_bytes: int
+    timestamp_ns: int
 
 
 class TokenBucket:
@@ -96,10 +109,9 @@ class SendWindow:
         acked_bytes: Total size of the messages that the peer has confirmed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, acked_bytes: int = 0) -> None:
         self.size = MIN_WINDOW_BYTES
-        self.sent_bytes = 0
-        self.acked_bytes = 0
+        self.sent_bytes = self.acked_bytes = acked_bytes
         self._messages: deque[_SentMessage] = deque(maxlen=MAX_TRACKED_MESSAGES)
         self._min_rtt_s = math.inf
         self._base_delay_s = math.inf  # The shortest one-way delay, plus the unknown offset between the two clocks.
@@ -108,6 +120,11 @@ class SendWindow:
     @property
     def is_full(self) -> bool:
         return self.sent_bytes - self.acked_bytes >= self.size
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether so much is unconfirmed that even heartbeats must wait, although they may exceed the window."""
+        return len(self._messages) == MAX_TRACKED_MESSAGES or self.sent_bytes - self.acked_bytes >= 2 * MAX_WINDOW_BYTES
 
     def on_sent(self, size: int, now: float) -> None:
         self.sent_bytes += size
@@ -140,6 +157,7 @@ class SendWindow:
         queued_s = min(delay_s - self._base_delay_s, rtt_s - self._min_rtt_s)
         bytes_per_s = message.bytes_in_flight / rtt_s
         estimate = int(bytes_per_s * (rtt_s - queued_s + TARGET_QUEUE_DELAY_S)) + WINDOW_INCREMENT_BYTES
+        estimate = min(estimate, MAX_WINDOW_BYTES)
         if queued_s > MAX_QUEUE_DELAY_S:
             self.size = max(MIN_WINDOW_BYTES, estimate)
         else:  # The sender may have had little to send, so a low estimate says nothing about the link.
@@ -161,12 +179,10 @@ class ReceiptSchedule:
         received_bytes: Total size of the messages that have arrived.
     """
 
-    def __init__(self, bucket: TokenBucket) -> None:
-        self.received_bytes = 0
+    def __init__(self, bucket: TokenBucket, received_bytes: int = 0) -> None:
+        self.received_bytes = self._scheduled_bytes = self._confirmed_bytes = received_bytes
         self._bucket = bucket
         self._pending: deque[_PendingReceipt] = deque()
-        self._scheduled_bytes = 0
-        self._confirmed_bytes = 0
         self._last_increase = 0
         self._last_receipt_s = -math.inf
 
@@ -183,9 +199,9 @@ class ReceiptSchedule:
         if not self._pending:
             return math.inf
         # A sender whose window is still growing must not wait for the interval.
-        is_accelerating = self._scheduled_bytes - self._confirmed_bytes >= 2 * self._last_increase
+        is_prompt = self._scheduled_bytes - self._confirmed_bytes >= min(2 * self._last_increase, PROMPT_RECEIPT_BYTES)
         accepted_s = self._pending[0].accepted_s
-        return accepted_s if is_accelerating else max(accepted_s, self._last_receipt_s + RECEIPT_INTERVAL_S)
+        return accepted_s if is_prompt else max(accepted_s, self._last_receipt_s + RECEIPT_INTERVAL_S)
 
     def pop_due(self, now: float) -> Receipt | None:
         """Return the receipt to send now, if one is due."""

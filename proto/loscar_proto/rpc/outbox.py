@@ -1,4 +1,4 @@
-"""The send queue of one end of a gRPC stream.
+"""The send queue of one end of a stream (stream.py).
 
 A dedicated task writes while another reads, because gRPC's asyncio API allows only one write at a time, and two peers
 that both write without reading would deadlock. Heartbeats and their replies skip ahead of queued data, so that a long
@@ -14,12 +14,13 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from loscar_core.errors import LoscarError
-from loscar_core.protocol.messages import Receipt
+from loscar_core.errors import LoscarError, MalformedMessageError
+from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.flow_control import (
     MIN_RECEIPT_BYTES,
     TARGET_QUEUE_DELAY_S,
     BandwidthLimit,
+    Receipt,
     ReceiptSchedule,
     SendWindow,
 )
@@ -32,6 +33,9 @@ MAX_MESSAGE_DURATION_S = 0.25
 LARGE_MESSAGE_BYTES = 256 << 10
 MAX_LARGE_MESSAGE_DURATION_S = 0.1
 """That bound for large messages, which must arrive within a lease even if the link becomes a hundred times slower."""
+
+MIN_FRAGMENTS_PER_CALL = 8
+"""A fragment is at most this fraction of what its call has carried, since a proxy may limit the size of a call."""
 
 MAX_URGENT_MESSAGES = 64
 """Maximum number of queued heartbeats or heartbeat replies. The oldest is dropped first."""
@@ -117,62 +121,95 @@ class _QueuedMessage(NamedTuple):
     payload: bytes | LazyMessage
 
 
+class _Piece(NamedTuple):
+    """An encoded message or a part of it. Urgent messages are never split, since they pass other fragments."""
+
+    data: bytes | memoryview
+    round: int | None = None
+    is_urgent: bool = False
+    is_first: bool = True
+    is_last: bool = True
+
+    def encode(self) -> bytes:
+        if self.is_first and self.is_last:
+            return bytes(self.data)
+        fragment = pb.Fragment(data=bytes(self.data), is_first=self.is_first, is_last=self.is_last)
+        return encode_frame(pb.Frame(fragment=fragment))
+
+
+def encode_frame(frame: pb.Frame) -> bytes:
+    """Serialize a message of the transport. `WorkerMessage` and `ServerMessage` have the same field for it."""
+    return pb.ServerMessage(frame=frame).SerializeToString()
+
+
 class Outbox:
-    """Queue of the encoded messages that one stream has yet to send.
+    """Queue of the encoded messages that one stream has yet to send, or that its peer has yet to confirm.
 
     The queue is bounded by its users: the server stops sending aggregates to a worker whose outbox has not drained for
-    several rounds, and a worker has at most one contribution in flight.
+    several rounds, and a worker has at most one contribution in flight. The window bounds the unconfirmed messages.
 
     Args:
         clock: Returns a monotonic time in seconds, for the rate and `stalled_since_s`.
         limit: The bandwidth limit that this stream shares with the other streams of its worker or server.
+        uses_receipts: Whether both sides confirm what they receive. Otherwise there is no window and no resumption.
 
     Attributes:
-        window: The bytes that were sent and confirmed. It limits them only after `use_receipts`.
+        window: The bytes that were sent and confirmed.
         receipts: The bytes that have arrived, and when to confirm them.
         batch_messages: Combines a message and its small successors into one. None, as on a worker, disables batching.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic, limit: BandwidthLimit | None = None) -> None:
+    def __init__(
+        self,
+        clock: Callable[[], float] = time.monotonic,
+        limit: BandwidthLimit | None = None,
+        *,
+        uses_receipts: bool = False,
+    ) -> None:
         self._clock = clock
         self._limit = limit or BandwidthLimit()
-        self.window = SendWindow()
-        self.receipts = ReceiptSchedule(self._limit.incoming)
-        self._encode_receipt: Callable[[Receipt], bytes] | None = None
+        self._uses_receipts = uses_receipts
         self._paced_until_s = -math.inf
-        self._data_end = 0  # Number of bytes on the stream up to the end of the last message that was not urgent.
-        self._window_blocked_s: float | None = None
-        self._write_started_s: float | None = None
         self._urgent: deque[bytes] = deque()
+        self._started: deque[_Piece] = deque()  # The rest of the messages that have begun. It precedes `_data`.
         self._data: deque[_QueuedMessage] = deque()
+        self._unconfirmed: deque[_Piece] = deque()
+        self._unconfirmed_start = 0  # Number of bytes on the stream before these pieces.
         self._wake = asyncio.Event()
+        self._has_reported_drain = True
         self.queued_bytes = 0
-        self._writing_bytes = 0  # Portion of `queued_bytes` that the write in progress covers.
         self.rate_meter = RateMeter()
         self.closing = False
         self.error: LoscarError | None = None
         self.batch_messages: Callable[[bytes, tuple[bytes, ...]], bytes] | None = None
+        self._begin_call(acked_bytes=0, received_bytes=0)
+
+    def _begin_call(self, acked_bytes: int, received_bytes: int) -> None:
+        """Restart flow control, because a new call may take another path."""
+        self.window = SendWindow(acked_bytes)
+        self.receipts = ReceiptSchedule(self._limit.incoming, received_bytes)
+        self.rate_meter.window = self.window if self._uses_receipts else None
+        self._call_start = acked_bytes
+        self._data_end = acked_bytes  # Number of bytes on the stream up to the last piece that was not urgent.
+        self._writing_bytes = 0  # Portion of `queued_bytes` that the write in progress covers.
+        self._window_blocked_s: float | None = None
+        self._write_started_s: float | None = None
 
     @property
     def stalled_since_s(self) -> float | None:
         """Time since which the peer has accepted none of the waiting data, or None if no data waits for the peer."""
         return self._write_started_s if self._window_blocked_s is None else self._window_blocked_s
 
-    def use_receipts(self, encode: Callable[[Receipt], bytes]) -> None:
-        """Turn on flow control: send receipts, serialized by `encode`, and wait for those of the peer."""
-        self._encode_receipt = encode
-        self.rate_meter.window = self.window
-
     def on_received(self, size: int) -> None:
-        """Record that a message of `size` bytes has arrived on the stream, so that a receipt confirms it."""
+        """Record that a message or a fragment of `size` bytes has arrived, so that a receipt confirms it."""
         due_s = self.receipts.due_s
-        if self._encode_receipt is not None:
+        if self._uses_receipts:
             self.receipts.on_received(size, time.monotonic())
         if self.receipts.due_s < due_s:  # The writer may be sleeping until the previous due time.
             self._wake.set()
 
     def on_receipt(self, receipt: Receipt) -> bool:
-        """Let more data pass.
+        """Free the confirmed messages, and let more data pass.
 
         Returns:
             Whether a transfer has advanced. Receipts for heartbeat replies, or for a few bytes each, are no advance.
@@ -182,9 +219,33 @@ class Outbox:
         """
         earlier_bytes = self.window.acked_bytes
         self.window.on_receipt(receipt, time.monotonic())
+        while self._unconfirmed and self._unconfirmed_start + len(self._unconfirmed[0].data) <= receipt.received_bytes:
+            self._unconfirmed_start += len(self._unconfirmed.popleft().data)
         self._window_blocked_s = None
         self._wake.set()
         return min(receipt.received_bytes, self._data_end) // MIN_RECEIPT_BYTES > earlier_bytes // MIN_RECEIPT_BYTES
+
+    def resume(self, acked_bytes: int) -> bool:
+        """Queue everything after the stream's first `acked_bytes` again. The previous `write_all` must be canceled.
+
+        Returns:
+            Whether a transfer has advanced, as in `on_receipt`.
+
+        Raises:
+            MalformedMessageError: If that number is not the end of a message or fragment that the outbox still has.
+        """
+        has_advanced = acked_bytes > self.window.acked_bytes and self.on_receipt(Receipt(acked_bytes, 0))
+        if acked_bytes != self._unconfirmed_start:
+            raise MalformedMessageError(f"the stream cannot be resumed after {acked_bytes} bytes")
+        self.queued_bytes += self.window.sent_bytes - acked_bytes - self._writing_bytes
+        while self._unconfirmed:
+            piece = self._unconfirmed.pop()
+            if piece.is_urgent:
+                self._urgent.appendleft(bytes(piece.data))
+            else:
+                self._started.appendleft(piece)
+        self._begin_call(acked_bytes, self.receipts.received_bytes)
+        return has_advanced
 
     def put(self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None) -> None:
         """Queue a message. Does nothing if the outbox is closing.
@@ -196,7 +257,7 @@ class Outbox:
         if self.closing:
             return
         if urgent and isinstance(payload, bytes):
-            if len(self._urgent) == MAX_URGENT_MESSAGES:
+            if len(self._urgent) >= MAX_URGENT_MESSAGES:
                 self.queued_bytes -= len(self._urgent.popleft())
             self._urgent.append(payload)
         else:
@@ -205,7 +266,10 @@ class Outbox:
         self._wake.set()
 
     def discard_through_round(self, round_: float) -> None:
-        """Drop the queued messages of all rounds up to `round_`, so that they do not delay the next round."""
+        """Drop the queued messages of all rounds up to `round_`, so that they do not delay the next round.
+
+        A message that has begun is completed. Otherwise the server might never learn that a slow worker contributes.
+        """
         kept = deque(item for item in self._data if item.round is None or item.round > round_)
         if len(kept) < len(self._data):
             self.queued_bytes -= sum(len(payload) for tag, payload in self._data if tag is not None and tag <= round_)
@@ -221,36 +285,67 @@ class Outbox:
             return
         if not self._may_send_data():
             self.discard_through_round(math.inf)
+            self.queued_bytes -= sum(len(piece.data) for piece in self._started if piece.round is not None)
+            self._started = deque(piece for piece in self._started if piece.round is None)
         self.closing = True
         self.error = error
         if error is not None:
             self._urgent.clear()
+            self._started.clear()
             self._data.clear()
             self.queued_bytes = 0
         self._wake.set()
 
-    def _next_payload(self) -> bytes:
-        queued = self._urgent.popleft() if self._urgent else self._data.popleft().payload
-        self._writing_bytes = len(queued)
+    def _next_piece(self) -> _Piece:
+        """Remove and return what is sent next: an urgent message, or as much of the first message as suits the link."""
+        if self._urgent:
+            return _Piece(self._urgent.popleft(), is_urgent=True)
+        piece = self._started.popleft() if self._started else self._start_message()
+        size = MAX_MESSAGE_BYTES
+        if self._uses_receipts:
+            proven_bytes = (self.window.sent_bytes - self._call_start) // MIN_FRAGMENTS_PER_CALL
+            size = min(self.rate_meter.max_message_bytes(MAX_MESSAGE_BYTES), max(MIN_MESSAGE_BYTES, proven_bytes))
+        if len(piece.data) <= size + size // 4:  # A header must not make a message need another fragment.
+            return piece
+        data = memoryview(piece.data)
+        self._started.appendleft(piece._replace(data=data[size:], is_first=False))
+        return piece._replace(data=data[:size], is_last=False)
+
+    def _start_message(self) -> _Piece:
+        """Remove and encode the first queued message, together with its small successors."""
+        round_, queued = self._data.popleft()
         payload = queued if isinstance(queued, bytes) else queued.encode()
-        if self.batch_messages is None or not self._may_send_data():
-            return payload
-        batch = []
-        while self._data and isinstance(small := self._data[0].payload, bytes):
-            if len(small) > MAX_BATCHED_MESSAGE_BYTES or self._writing_bytes + len(small) > MAX_BATCH_BYTES:
-                break
-            batch.append(small)
-            self._data.popleft()
-            self._writing_bytes += len(small)
-        return self.batch_messages(payload, tuple(batch)) if batch else payload
+        size = len(queued)
+        if self.batch_messages is not None:
+            batch = []
+            while self._data and isinstance(small := self._data[0].payload, bytes):
+                if len(small) > MAX_BATCHED_MESSAGE_BYTES or size + len(small) > MAX_BATCH_BYTES:
+                    break
+                batch.append(small)
+                self._data.popleft()
+                size += len(small)
+            payload = self.batch_messages(payload, tuple(batch)) if batch else payload
+        self.queued_bytes += len(payload) - size
+        return _Piece(payload, round_)
 
     @property
-    def _is_window_full(self) -> bool:
-        return self._encode_receipt is not None and self.window.is_full
+    def _has_data(self) -> bool:
+        return bool(self._started or self._data)
+
+    @property
+    def _is_blocked_by_window(self) -> bool:
+        """Whether the next message has to wait for a receipt."""
+        return self._uses_receipts and (self.window.is_exhausted or (self.window.is_full and not self._urgent))
 
     def _may_send_data(self) -> bool:
-        """Return whether the window and the bandwidth limit admit data. A closing stream gets no more receipts."""
-        return self.closing or (not self._is_window_full and time.monotonic() >= self._paced_until_s)
+        """Return whether the window and the bandwidth limit admit data."""
+        return not (self._uses_receipts and self.window.is_full) and time.monotonic() >= self._paced_until_s
+
+    def _may_send(self) -> bool:
+        """Return whether a message is queued and need not wait. A closing stream gets no more receipts."""
+        if not (self._urgent or self._has_data):
+            return False
+        return self.closing or (not self._is_blocked_by_window and (bool(self._urgent) or self._may_send_data()))
 
     async def write_all(
         self,
@@ -258,7 +353,7 @@ class Outbox:
         on_written: Callable[[int], None],
         on_drained: Callable[[], None],
     ) -> None:
-        """Send queued messages until the outbox is closed and empty.
+        """Send queued messages on one call, until the outbox is closed and empty.
 
         Args:
             write: Passes one message to gRPC, and blocks under back-pressure.
@@ -268,32 +363,44 @@ class Outbox:
         held_back_s = 0.0  # How long the window or the limit has delayed the next data.
         while True:
             if (receipt := self.receipts.pop_due(time.monotonic())) is not None:
-                assert self._encode_receipt is not None
-                on_written(await self._write(write, self._encode_receipt(receipt), is_data=False))
-            elif self._urgent or (self._data and self._may_send_data()):
-                is_data = not self._urgent
+                on_written(await self._write(write, encode_frame(pb.Frame(receipt=pb.Receipt(**receipt._asdict())))))
+            elif self._may_send():
                 started_s = self._clock()
-                size = await self._write(write, self._next_payload(), is_data=is_data)
-                self.rate_meter.record(size, self._clock() - started_s + (held_back_s if is_data else 0.0))
-                if is_data:
+                piece = self._next_piece()
+                self._record_sent(piece)
+                size = await self._write(write, piece.encode())
+                self.rate_meter.record(size, self._clock() - started_s + (0.0 if piece.is_urgent else held_back_s))
+                if not piece.is_urgent:
                     held_back_s = 0.0
                 self.queued_bytes -= self._writing_bytes
+                self._writing_bytes = 0
                 on_written(size)
-                if not self._urgent and not self._data and not self.closing:
-                    on_drained()
+                del piece  # It may be large, and the next one may be far away.
             elif self.closing:
                 return
+            elif not (self._has_reported_drain or self._urgent or self._has_data):
+                self._has_reported_drain = True
+                on_drained()
             else:
                 held_back_s += await self._wait()
 
-    async def _write(self, write: Callable[[bytes], Awaitable[Any]], payload: bytes, *, is_data: bool) -> int:
-        """Write one message, and return its size."""
+    def _record_sent(self, piece: _Piece) -> None:
+        """Count a piece before it is written, because it may arrive even if the write fails."""
         now = time.monotonic()
-        self.window.on_sent(len(payload), now)
-        paid_s = self._limit.outgoing.charge(len(payload), now)
-        if is_data:  # Otherwise each heartbeat would put this stream behind all others that share the limit.
+        self._writing_bytes = len(piece.data)
+        self._has_reported_drain = False
+        self.window.on_sent(len(piece.data), now)
+        if self._uses_receipts:
+            self._unconfirmed.append(piece)
+        paid_s = self._limit.outgoing.charge(len(piece.data), now)
+        if (
+            not piece.is_urgent
+        ):  # Otherwise each heartbeat would put this stream behind the others that share the limit.
             self._paced_until_s = paid_s
             self._data_end = self.window.sent_bytes
+
+    async def _write(self, write: Callable[[bytes], Awaitable[Any]], payload: bytes) -> int:
+        """Write one gRPC message, and return its size."""
         self._write_started_s = self._clock()
         await write(payload)
         self._write_started_s = None
@@ -302,9 +409,9 @@ class Outbox:
     async def _wait(self) -> float:
         """Wait until there may be something to send, and return the seconds for which queued data was held back."""
         started_s = self._clock()
-        has_data = bool(self._data)
+        has_data = self._has_data
         wakeup_s = self.receipts.due_s
-        if has_data and self._is_window_full:
+        if (has_data or self._urgent) and self._is_blocked_by_window:
             self._window_blocked_s = started_s if self._window_blocked_s is None else self._window_blocked_s
         elif has_data:
             wakeup_s = min(wakeup_s, self._paced_until_s)

@@ -10,12 +10,13 @@ from dataclasses import dataclass, field
 import pytest
 
 from loscar_core.errors import ConfigError, MalformedMessageError
-from loscar_core.protocol.messages import Receipt
 from loscar_core.units import parse_bandwidth_limit
-from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
+from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.flow_control import (
     MIN_RECEIPT_BYTES,
     MIN_WINDOW_BYTES,
+    PROMPT_RECEIPT_BYTES,
+    Receipt,
     ReceiptSchedule,
     SendWindow,
     TokenBucket,
@@ -87,7 +88,7 @@ def test_window_fills_the_path_and_keeps_its_queue_short(mbit: float, rtt_s: flo
     assert path.max_queue_s < 4
     assert path.run(20)[0] == pytest.approx(mbit * MBIT, rel=0.02)
     assert path.max_queue_s < 3.5
-    assert path.streams[0].num_receipts < 5 * 26
+    assert path.streams[0].num_receipts < (5 + mbit * MBIT / PROMPT_RECEIPT_BYTES) * 26
 
 
 def test_window_shrinks_when_the_path_becomes_slower() -> None:
@@ -143,10 +144,10 @@ def test_receipt_for_old_or_unsent_bytes_is_rejected(count: int) -> None:
 
 def test_full_window_holds_back_data_but_not_heartbeats_or_receipts() -> None:
     async def run() -> None:
-        outbox = Outbox()
-        outbox.use_receipts(encode_worker_message)
+        outbox = Outbox(uses_receipts=True)
         written = asyncio.Queue[bytes]()
-        first, second = bytes(MIN_WINDOW_BYTES), b"second"
+        first, second = bytes(MIN_MESSAGE_BYTES), b"second"
+        outbox.window.size = len(first)
         outbox.put(first)
         outbox.put(second)
         writing = asyncio.create_task(outbox.write_all(written.put, lambda _: None, lambda: None))
@@ -154,8 +155,7 @@ def test_full_window_holds_back_data_but_not_heartbeats_or_receipts() -> None:
         outbox.put(b"heartbeat", urgent=True)
         assert await written.get() == b"heartbeat"
         outbox.on_received(MIN_RECEIPT_BYTES)
-        receipt = decode_worker_message(await written.get())
-        assert isinstance(receipt, Receipt)
+        receipt = pb.WorkerMessage.FromString(await written.get()).frame.receipt
         assert receipt.received_bytes == MIN_RECEIPT_BYTES
         assert outbox.stalled_since_s is not None
         outbox.on_receipt(Receipt(len(first), 0))
@@ -183,8 +183,7 @@ def test_only_receipts_for_much_data_advance_a_transfer(urgent: bool, step: int,
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_closing_drops_a_contribution_only_if_the_window_holds_it_back(is_full: bool) -> None:
-    outbox = Outbox()
-    outbox.use_receipts(encode_worker_message)
+    outbox = Outbox(uses_receipts=True)
     outbox.window.on_sent(MIN_WINDOW_BYTES if is_full else 1, 0.0)
     outbox.put(bytes(1000), round_=7)
     outbox.put(b"leave")

@@ -167,7 +167,7 @@ def test_lazy_message_is_encoded_only_when_written() -> None:
         await started.wait()
         assert encoded == ["a"]
         outbox.discard_through_round(1)
-        assert outbox.queued_bytes == 4  # This includes "a", which is being written.
+        assert outbox.queued_bytes == 5  # This includes the encoded "a", which is being written.
         outbox.put(b"now", urgent=True)
         outbox.close(None)
         release.set()
@@ -211,16 +211,6 @@ def test_large_message_is_written_without_copy() -> None:
     assert first is large
     assert len(others) == 2, "batches of 31 and 19 messages"
     assert all(len(other) <= MAX_BATCH_BYTES + 50 for other in others)
-
-
-def test_urgent_message_is_batched_with_small_messages_in_order() -> None:
-    def fill(outbox: Outbox) -> None:
-        outbox.batch_messages = _join
-        outbox.put(b"a")
-        outbox.put(b"!", urgent=True)
-        outbox.put(b"b")
-
-    assert _written(fill) == [b"!+a+b"]
 
 
 @pytest.mark.parametrize("mbit", [25, 50, 1000])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from types import SimpleNamespace
 
 import pytest
@@ -56,6 +57,18 @@ def test_streams_without_progress_back_off_until_the_timeout(
     assert max(delays_s) >= MAX_BACKOFF_S / 2
 
 
+@pytest.mark.parametrize("was_resumed", [False, True])
+def test_transfer_counts_as_progress_unless_new_streams_repeat_it(was_resumed: bool) -> None:
+    now = 0.0
+    policy = RetryPolicy(60.0, 600.0, lambda: now)
+    outcome = StreamOutcome(accepted=True, cut=StreamCut(10.0), moved_data=True, was_resumed=was_resumed)
+    with contextlib.nullcontext() if was_resumed else pytest.raises(ConnectError, match="no progress with"):
+        for _ in range(100):
+            policy.on_connected()
+            now += 10.0
+            policy.on_failure(ConnectError("cut"), "a:1", outcome)
+
+
 def test_time_with_nothing_to_do_does_not_count_towards_the_timeout() -> None:
     assert Streams().run(StreamCut(5000.0, stalled=True), idle_s=4985.0) > 0
 
@@ -103,9 +116,9 @@ def test_stream_that_breaks_after_a_silence_counts_as_stalled(
     engine = make_engine("w", 8)
     engine.on_message(Welcome(b"r" * 16, 1, 0, RunConfig(), 2.0, 15.0, (), -1.0))
     monitor = stream_monitor.StreamMonitor(engine)
-    monitor.on_welcome()
+    monitor.on_accepted()
     clock.monotonic = lambda: silent_s
-    monitor.on_closed(Outbox(), is_channel_ready=False)
+    monitor.on_closed(is_channel_ready=False)
     assert monitor.outcome(ConnectError("timed out")).cut == StreamCut(silent_s, stalled=stalled)
 
 
@@ -120,9 +133,10 @@ def test_unanswered_large_hello_suggests_the_mtu_only_if_no_hello_has_ever_arriv
         engine.on_message(Welcome(b"r" * 16, 1, 0, RunConfig(), 2.0, 15.0, (), -1.0))
     monitor = stream_monitor.StreamMonitor(engine)
     outbox = Outbox()
+    monitor.on_opened(outbox)
     outbox.window.on_sent(5000, 0.0)
     clock.monotonic = lambda: 10.0
-    monitor.on_closed(outbox, is_channel_ready=True)
+    monitor.on_closed(is_channel_ready=True)
     cut = monitor.outcome(ConnectError("the server received no Hello message within 10 s")).cut
     assert cut == (None if has_joined else StreamCut(10.0, 5000, stalled=True))
     assert monitor.outcome(ProxyError("HTTP 504")).cut is None

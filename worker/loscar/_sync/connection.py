@@ -1,8 +1,9 @@
-"""Keeps a gRPC stream to one server open, passes its messages to the protocol engine, and sends the engine's messages.
+"""Keeps a stream to one server open, passes its messages to the protocol engine, and sends the engine's messages.
 
 Except for the section that says otherwise, this runs on the I/O thread.
-When a stream breaks, the connection opens a new channel with exponential backoff and jitter, or at once if the stream
-was cut after it had made progress. It raises the errors that a retry cannot fix.
+When a call breaks, the connection makes another one, with exponential backoff and jitter unless it had made progress.
+That call resumes the stream if the server still has it. Otherwise the engine is disconnected and begins a new stream.
+The connection raises the errors that a retry cannot fix.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -47,7 +49,6 @@ from loscar_core.protocol.messages import (
     Heartbeat,
     Leave,
     LeaveReason,
-    Receipt,
     ServerMessage,
     SnapshotChunk,
     SnapshotRequest,
@@ -56,7 +57,6 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
     WorkerReport,
 )
-from loscar_core.protocol.transfer_sizes import MIN_MESSAGES_PER_STREAM
 from loscar_core.worker.effects import (
     AggregateUpdate,
     GoodbyeReceived,
@@ -76,7 +76,8 @@ from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMeta
 from loscar_proto.rpc.errors import from_rpc_error, from_status, may_hide_status, release_calls
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.http_proxy import find_proxy
-from loscar_proto.rpc.outbox import MIN_MESSAGE_BYTES, LazyMessage, Outbox
+from loscar_proto.rpc.outbox import LazyMessage, Outbox
+from loscar_proto.rpc.stream import RESUME_HEADER, RESUME_TIMEOUT_S, Stream, parse_resume_reply
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -88,6 +89,8 @@ LEAVE_FLUSH_TIMEOUT_S = 5.0
 CLOSE_TIMEOUT_S = 15.0
 """How long `close` waits for the connection to end. This is longer than any of the connection's own timeouts."""
 MIN_WAIT_S = 0.05
+MAX_RESUME_DELAY_S = 1.0
+"""Longest pause between two attempts while the stream can still be resumed."""
 PROBE_TIMEOUT_S = 5.0
 """How long a worker waits for the call that asks why its stream was refused."""
 
@@ -118,7 +121,7 @@ class Connection:
 
     Attributes:
         address: The server's address. Any thread may replace it, which affects the next attempt.
-        connected: Whether a server has accepted the worker on a stream that is still open.
+        connected: Whether a server has accepted the worker on a call that is still open.
         rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
         download_progress: Received fraction of the model or round result in transfer, as of the last heartbeat.
         data_cursors: The worker's data assignments, which the heartbeats report and refill.
@@ -141,8 +144,8 @@ class Connection:
         self._retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
-        self._outbox: Outbox | None = None
-        self._stream = StreamMonitor(engine)
+        self._stream: Stream | None = None
+        self._monitor = StreamMonitor(engine)
         self._snapshot_chunks: deque[SnapshotChunk] = deque()  # The rest of a model upload.
         self._leaving = asyncio.Event()
         self._all_reduce: AllReduce | None = None
@@ -153,6 +156,11 @@ class Connection:
     def reconnects(self) -> int:
         """Number of successful connections after the first."""
         return max(0, self._retry.num_connections - 1)
+
+    @property
+    def _outbox(self) -> Outbox | None:
+        stream = self._stream
+        return None if stream is None else stream.outbox
 
     @property
     def queued_bytes(self) -> int:
@@ -276,16 +284,16 @@ class Connection:
                 payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
             else:
                 payload = encode_worker_message(message)
-            urgent = isinstance(message, Heartbeat) and self.connected  # Nothing may overtake the hello.
+            # Nothing may overtake the hello, which has arrived once the server has replied.
+            urgent = isinstance(message, Heartbeat) and self._outbox.receipts.received_bytes > 0
             self._outbox.put(payload, urgent=urgent, round_=round_number)
 
     def _send_snapshot_chunk(self, outbox: Outbox) -> None:
         """Queue the next piece of a model upload if the stream is idle, in the size that suits the stream now."""
         if not self._snapshot_chunks or outbox.queued_bytes:
             return
-        self._adapt_message_size(outbox)
         chunk = self._snapshot_chunks.popleft()
-        count = max(1, self.engine.builder.message_bytes // 4)
+        count = max(1, outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes) // 4)
         if len(chunk.values) > 4 * count:
             self._snapshot_chunks.appendleft(chunk.slice(count))
             chunk = chunk.slice(0, count)
@@ -309,23 +317,24 @@ class Connection:
         # gRPC shuts down with its last channel, and blocks this thread until writes on dead connections time out.
         grpc.aio.init_grpc_aio()
         try:
-            await self._run_streams()
+            await self._run_calls()
         finally:
+            self._end_stream()
             grpc.aio.shutdown_grpc_aio()
 
-    async def _run_streams(self) -> None:
+    async def _run_calls(self) -> None:
         retry = self._retry
         retry.restart()
         cause: LoscarError | None = None
-        cut_target = None
+        resumable_until_s = -math.inf
         while not self._leaving.is_set():
             target = self.address  # Another thread may replace the attribute.
-            stream = self._stream = StreamMonitor(self.engine, was_cut=target == cut_target)
+            monitor = self._monitor = StreamMonitor(self.engine)
             earlier_connections = retry.num_connections
             earlier_cause = cause
             cause = ConnectError("the server ended the stream")
             try:
-                await self._run_stream(target, max(MIN_WAIT_S, retry.remaining_s))
+                await self._run_call(target, max(MIN_WAIT_S, retry.remaining_s))
             except LoscarError as error:
                 release_calls(error)
                 if not may_retry(error, has_joined=earlier_connections > 0):
@@ -336,33 +345,58 @@ class Connection:
                     cause = earlier_cause  # The last attempt had too little time to get the same answer again.
             if self._leaving.is_set():
                 return
-            outcome = stream.outcome(cause)
-            cut_target = target if outcome.accepted and outcome.cut is not None else None
+            outcome = monitor.outcome(cause)
+            if outcome.accepted:
+                resumable_until_s = -math.inf if outcome.cut is None else time.monotonic() + RESUME_TIMEOUT_S
+            if time.monotonic() >= resumable_until_s:
+                self._end_stream()
             delay_s = retry.on_failure(cause, target, outcome, is_training=self.engine.run.initialized)
+            if self._stream is not None:
+                delay_s = min(delay_s, MAX_RESUME_DELAY_S)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
 
-    async def _run_stream(self, target: str, welcome_timeout_s: float) -> None:
-        """Run one stream on a new channel. Raise the error that ended it, unless this worker left."""
+    async def _begin_stream(self) -> Stream:
+        """Disconnect the engine from any earlier stream, and return a new stream with the hello in its outbox."""
+        self._end_stream()
         if self.engine.layout.num_parameters > CHECKSUM_BLOCK_SIZE:
             # The hello needs the checksums. Compute them in a thread, so that other sessions' heartbeats continue.
             await asyncio.to_thread(self.engine.replica.checksums)
+        stream = self._stream = Stream(Outbox(limit=self._bandwidth, uses_receipts=True))
+        self._send(replace(self.engine.make_hello(), is_bandwidth_limited=self._bandwidth.bytes_per_s is not None))
+        return stream
+
+    def _end_stream(self) -> None:
+        if self._stream is None:
+            return
+        self._stream = None
+        self._snapshot_chunks.clear()
+        self.engine.on_disconnect()
+        self._deliver(())  # Lets the communicator publish that no round is open.
+        if self._all_reduce is not None:
+            self._all_reduce.restart(was_cut=False)
+        self.data_cursors.on_disconnect()
+
+    async def _run_call(self, target: str, welcome_timeout_s: float) -> None:
+        """Begin or resume the stream on a new channel. Raise the error that ended the call, unless this worker left."""
         for address in target.split(","):  # A join URL may list several addresses.
             proxy = find_proxy(address)
             await register_server_address(*((proxy.host, proxy.port) if proxy else parse_address(address, "server")))
+        is_resuming = self._stream is not None and bool(self._stream.id)
+        stream = self._stream if self._stream is not None and is_resuming else await self._begin_stream()
         channel, metadata = await self._connect(target)
-        call = channel.stream_stream(TRAIN_METHOD)(metadata=metadata)
-        self._stream.on_opened()
-        outbox = self._outbox = Outbox(limit=self._bandwidth)
-        outbox.use_receipts(encode_worker_message)
-        is_limited = self._bandwidth.bytes_per_s is not None
-        hello = self.engine.make_hello(was_cut=self._stream.was_cut)
-        self._adapt_message_size(outbox)
-        self._send(replace(hello, uses_receipts=True, is_bandwidth_limited=is_limited))
+        stream.call_number += 1
+        header = (RESUME_HEADER, stream.make_resume().SerializeToString())
+        call = channel.stream_stream(TRAIN_METHOD)(metadata=[*metadata, header])
+        self._monitor.on_opened(stream.outbox)
+        # A hello need not wait for the server's first message, which says from where a resumed stream continues.
+        may_write = asyncio.Event()
+        if not is_resuming:
+            may_write.set()
         first_timeout_s = min(welcome_timeout_s, DEFAULT_LEASE_S)
         tasks = [
-            asyncio.create_task(self._read(call, CallStatus(call), target, first_timeout_s), name="read"),
-            asyncio.create_task(self._write(call, outbox), name="write"),
+            asyncio.create_task(self._read(call, CallStatus(call), target, first_timeout_s, may_write), name="read"),
+            asyncio.create_task(self._write(call, may_write), name="write"),
             asyncio.create_task(self._send_heartbeats(), name="heartbeat"),
         ]
         leaving = asyncio.create_task(self._leaving.wait(), name="leaving")
@@ -370,26 +404,17 @@ class Connection:
             await asyncio.wait([*tasks, leaving], return_when=asyncio.FIRST_COMPLETED)
             # Once the channel is ready, the server may have received the hello even if it has not replied yet.
             is_ready = channel.get_state() is grpc.ChannelConnectivity.READY
-            if outbox.closing and (self.connected or is_ready):
+            if self._outbox is not None and self._outbox.closing and (self.connected or is_ready):
                 # The server ends the stream once it has read the last message, which canceling could lose.
                 await asyncio.wait(set(tasks[:2]), timeout=LEAVE_FLUSH_TIMEOUT_S)
-            await self._raise_stream_error(tasks)
+            await self._raise_call_error(tasks, leaving)
         except ConnectError as error:
             if not self.connected and may_hide_status(error):
                 await _raise_refusal(channel, metadata)
             raise
         finally:
-            self._stream.on_closed(outbox, is_channel_ready=channel.get_state() is grpc.ChannelConnectivity.READY)
-            self._snapshot_chunks.clear()
-            self._outbox = None
+            self._monitor.on_closed(is_channel_ready=channel.get_state() is grpc.ChannelConnectivity.READY)
             self.connected = False
-            self.engine.on_disconnect()
-            self._deliver(())  # Lets the communicator publish that no round is open.
-            if self._all_reduce is not None:
-                self._all_reduce.restart(was_cut=self._stream.was_cut)
-                if self._all_reduce.future.done():
-                    self._all_reduce = None
-            self.data_cursors.on_disconnect()
             for task in (*tasks, leaving):
                 task.cancel()
             await asyncio.gather(*tasks, leaving, return_exceptions=True)
@@ -409,18 +434,22 @@ class Connection:
             connecting.cancel()
             leaving.cancel()
 
-    async def _raise_stream_error(self, tasks: list[asyncio.Task[None]]) -> None:
+    async def _raise_call_error(self, tasks: list[asyncio.Task[None]], leaving: asyncio.Task[Any]) -> None:
         reading, writing, heartbeats = tasks
+        if writing.done() and writing.exception() is None:
+            # A failed write does not reveal why the call ended, but the reader gets the status. Canceling it could also
+            # lose a message that it has already counted as received.
+            await asyncio.wait({reading, leaving}, return_when=asyncio.FIRST_COMPLETED)
         if self._leaving.is_set():
             return
-        if writing.done() and not reading.done():
-            # A failed write does not reveal why the stream ended. Wait for the reader, which gets the status.
-            await asyncio.wait({reading}, timeout=LEAVE_FLUSH_TIMEOUT_S)
         for task in (reading, heartbeats, writing):
             if task.done():
                 task.result()
 
-    async def _read(self, call: Any, status: CallStatus, target: str, timeout_s: float) -> None:
+    async def _read(
+        self, call: Any, status: CallStatus, target: str, timeout_s: float, may_write: asyncio.Event
+    ) -> None:
+        is_first = True
         while True:
             read = asyncio.ensure_future(call.read())
             try:
@@ -431,7 +460,7 @@ class Connection:
                 raise
             if not done:
                 read.cancel()
-                self._stream.on_silence()
+                self._monitor.on_silence()
                 raise ConnectError(f"no message from the server for {timeout_s:g} s")
             try:
                 data = read.result()
@@ -442,34 +471,53 @@ class Connection:
             if data is grpc.aio.EOF:
                 await self._raise_final_status(call)
                 return
-            if await self._on_data(call, data):
+            self._monitor.on_message()
+            if is_first:
+                is_first = False
+                await self._on_resume_reply(data)
+                may_write.set()
+            elif await self._on_data(call, data):
                 return
             del done, read, data  # A message may be as large as the model.
             if self.engine.run.welcome is not None:
                 timeout_s = self.engine.run.welcome.lease_s
 
+    async def _on_resume_reply(self, data: bytes) -> None:
+        """Continue the stream from where the server's first message says, or begin a new one if it has lost it."""
+        reply, stream = parse_resume_reply(data), self._stream
+        assert stream is not None
+        if reply.stream_id == stream.id:
+            stream.outbox.resume(reply.received_bytes)
+            self._monitor.on_resumed()
+            self._on_accepted()
+            self.send_heartbeat()  # The calls may be shorter than the interval between heartbeats.
+            return
+        if stream.id and self._leaving.is_set():
+            raise ConnectError("the server has already ended the stream")
+        if stream.id:
+            stream = await self._begin_stream()
+            self._monitor.on_opened(stream.outbox)
+        stream.id = reply.stream_id
+
+    def _on_accepted(self) -> None:
+        self.connected = True
+        self._retry.on_connected()
+        self._monitor.on_accepted()
+
     async def _on_data(self, call: Any, data: bytes) -> bool:
         """Process one gRPC message, and return whether the server has ended the worker's membership."""
-        outbox = self._outbox
-        assert outbox is not None
-        outbox.on_received(len(data))
-        self._stream.on_message()
-        for message in await self._call_or_leave(call, decode_server_messages, data):
-            if isinstance(message, Receipt):
-                await self._call_or_leave(call, outbox.on_receipt, message)
-                self._adapt_message_size(outbox)
-                continue
+        assert self._stream is not None
+        encoded = (await self._call_or_leave(call, self._stream.receive, data)).message
+        if encoded is None:
+            return False
+        for message in await self._call_or_leave(call, decode_server_messages, encoded):
             if isinstance(message, AllReduceResult):
                 self._on_all_reduce_result(message)
                 continue
             await self._read_own_parameters_for(message)
             effects = await self._call_or_leave(call, self.engine.on_message, message)
             if isinstance(message, Welcome) and not self.connected:  # A recovery sends a second welcome.
-                self.connected = True
-                self._retry.on_connected()
-                self._stream.on_welcome()
-                if self._stream.was_cut:  # The streams may be shorter than the interval between heartbeats.
-                    self.send_heartbeat()
+                self._on_accepted()
                 self._send_all_reduce_chunk()
             if self._apply_effects(effects):
                 return True
@@ -494,7 +542,7 @@ class Connection:
                     self._send(message)
                 case HeartbeatAcked(timestamp_ns, data, micro_batches):
                     self.rtt_s = (time.perf_counter_ns() - timestamp_ns) / 1e9
-                    self._stream.on_heartbeat_reply()
+                    self._monitor.on_heartbeat_reply()
                     if micro_batches is not None:
                         self.data_cursors.on_micro_batches(micro_batches)
                     if self.data_cursors.on_reply(timestamp_ns, data):
@@ -539,23 +587,19 @@ class Connection:
 
     def _on_goodbye(self, goodbye: Goodbye) -> None:
         if goodbye.reason in RECONNECT_REASONS:
-            self._stream.on_goodbye(goodbye.reason)
+            self._monitor.on_goodbye(goodbye.reason)
             raise ConnectError(goodbye.detail or goodbye.reason.value)
         if goodbye.reason is LeaveReason.SUPERSEDED:
             raise SupersededError(goodbye.detail)
         if goodbye.reason is LeaveReason.FINISHED and not self._run_ended:
             raise InterruptedRunError(f"the run was ended before it began: {goodbye.detail}")
 
-    def _adapt_message_size(self, outbox: Outbox) -> None:
-        """Choose a message size that suits the stream's rate, and that it is known to carry several times."""
-        default = self.engine.sizes.message_bytes
-        floor = MIN_MESSAGE_BYTES if self._stream.was_cut else default
-        proven = max(floor, outbox.window.acked_bytes // MIN_MESSAGES_PER_STREAM)
-        self.engine.builder.message_bytes = min(proven, outbox.rate_meter.max_message_bytes(default))
+    async def _write(self, call: Any, may_write: asyncio.Event) -> None:
+        await may_write.wait()
+        outbox = self._outbox
+        assert outbox is not None
 
-    async def _write(self, call: Any, outbox: Outbox) -> None:
         def on_drained() -> None:
-            self._adapt_message_size(outbox)
             self._send_snapshot_chunk(outbox)
             self._send_all_reduce_chunk()
 

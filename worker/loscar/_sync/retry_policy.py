@@ -35,15 +35,19 @@ class StreamOutcome:
 
     Attributes:
         accepted: Whether a server accepted the worker.
-        made_progress: Whether a transfer or the run advanced, or the stream worked until its end with nothing to do.
+        made_progress: Whether the worker's replica advanced, or the stream worked until its end with nothing to do.
         idle_s: Seconds for which the stream worked with nothing to do. They do not count towards the timeout.
         cut: The stream's measurements if it reached a server, and neither side ended it on purpose.
+        moved_data: Whether a transfer advanced in either direction.
+        was_resumed: Whether the attempt continued the previous stream.
     """
 
     accepted: bool = False
     made_progress: bool = False
     idle_s: float = 0.0
     cut: StreamCut | None = None
+    moved_data: bool = False
+    was_resumed: bool = False
 
 
 class RetryPolicy:
@@ -70,6 +74,7 @@ class RetryPolicy:
         self._cuts = CutHistory()
         self._num_cuts = 0  # Since an attempt last ended in another way.
         self._num_fruitless = 0  # Accepted streams since the last progress.
+        self._num_repeated_transfers = 0  # New streams that moved data since the replica last advanced.
         self._has_advised = False
         self._cut_logged_s = -math.inf
         self.restart()
@@ -108,7 +113,8 @@ class RetryPolicy:
         Raises:
             LoscarError: If the timeout has expired.
         """
-        if outcome.made_progress:
+        made_progress = self._record_progress(outcome)
+        if made_progress:
             self.restart()
         else:
             self._started_s += outcome.idle_s
@@ -122,11 +128,21 @@ class RetryPolicy:
         if advice is not None and not self._has_advised:
             self._has_advised = True
             log.warning("%s", advice)
-        if outcome.made_progress and outcome.cut is not None:
+        if made_progress and outcome.cut is not None:
             return 0.0
         delay_s = min(self._backoff_s * _JITTER.uniform(0.5, 1.5), self.remaining_s)
         self._backoff_s = min(MAX_BACKOFF_S, self._backoff_s * 2)
         return delay_s
+
+    def _record_progress(self, outcome: StreamOutcome) -> bool:
+        """Return whether an attempt counts as progress. New streams may repeat the same transfer, so only a few do."""
+        if outcome.made_progress:
+            self._num_repeated_transfers = 0
+            return True
+        if outcome.moved_data and not outcome.was_resumed:
+            self._num_repeated_transfers += 1
+            return self._num_repeated_transfers <= MAX_FRUITLESS_STREAMS
+        return outcome.moved_data
 
     def _record_cut(self, cut: StreamCut | None) -> str | None:
         """Add an attempt to the series of cuts or end the series, and return the advice that the series suggests."""

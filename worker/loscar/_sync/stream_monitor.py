@@ -9,6 +9,7 @@ from loscar._sync.retry_policy import StreamOutcome
 from loscar_core.errors import ConnectError, LoscarError, ProxyError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_proto.rpc.flow_control import MIN_RECEIPT_BYTES
 from loscar_proto.rpc.outbox import Outbox
 from loscar_proto.rpc.stream_cuts import StreamCut
 
@@ -30,35 +31,41 @@ MIN_MTU_BYTES = 1200
 
 
 class StreamMonitor:
-    """Collects the events of one stream.
+    """Collects the events of one `Train` call."""
 
-    Attributes:
-        was_cut: Whether the previous stream was cut.
-    """
-
-    def __init__(self, engine: WorkerStateMachine, *, was_cut: bool = False) -> None:
-        self.was_cut = was_cut
-        self._fell_silent = False
+    def __init__(self, engine: WorkerStateMachine) -> None:
         self._engine = engine
-        self._num_advances = engine.transfers.num_advances
+        self._replica_version = engine.run.initialized, engine.replica.position
+        self._fell_silent = False
         self._accepted = False
+        self._was_resumed = False
         self._was_dismissed = False
-        self._opened_s = self._last_message_s = time.monotonic()
         self._idle_s = 0.0
         self._ended_idle = False
         self._cut: StreamCut | None = None
+        self.on_opened(Outbox())
 
     @property
     def _is_transferring(self) -> bool:
-        return self._engine.transfers.is_uploading or self._engine.snapshot is not None
+        window = self._outbox.window
+        is_uploading = self._outbox.queued_bytes + window.sent_bytes - window.acked_bytes >= MIN_RECEIPT_BYTES
+        return is_uploading or self._engine.snapshot is not None
 
-    def on_opened(self) -> None:
+    def on_opened(self, outbox: Outbox) -> None:
+        """Begin to measure a call that carries the stream of `outbox`."""
+        self._outbox = outbox
         self._opened_s = self._last_message_s = time.monotonic()
+        self._first_sent = self._earlier_acked = outbox.window.acked_bytes
+        self._first_received = outbox.receipts.received_bytes
+
+    def on_resumed(self) -> None:
+        self._was_resumed = True
+        self._first_sent = self._outbox.window.acked_bytes
 
     def on_message(self) -> None:
         self._last_message_s = time.monotonic()
 
-    def on_welcome(self) -> None:
+    def on_accepted(self) -> None:
         self._accepted = True
 
     def on_heartbeat_reply(self) -> None:
@@ -74,8 +81,8 @@ class StreamMonitor:
         else:
             self._was_dismissed = True
 
-    def on_closed(self, outbox: Outbox, *, is_channel_ready: bool) -> None:
-        """Take the stream's measurements. Call this before the engine discards the stream's state."""
+    def on_closed(self, *, is_channel_ready: bool) -> None:
+        """Take the call's measurements. Call this before the engine discards the stream's state."""
         now = time.monotonic()
         age_s = now - self._opened_s
         welcome = self._engine.run.welcome
@@ -84,19 +91,28 @@ class StreamMonitor:
             self.on_silence()
         is_idle = self._idle_s > 0 and not (self._is_transferring or self._fell_silent)
         self._ended_idle = is_idle and age_s >= MIN_IDLE_STREAM_S
-        window = outbox.window
+        window = self._outbox.window
         lost_large_hello = is_channel_ready and self._fell_silent and window.sent_bytes > MIN_MTU_BYTES
         # If an earlier hello has arrived, the likelier cause is a stuck server behind a proxy.
         if self._accepted or (lost_large_hello and welcome is None):
-            self._cut = StreamCut(age_s, window.sent_bytes, window.acked_bytes, outbox.receipts.received_bytes)
+            self._cut = StreamCut(
+                age_s,
+                sent_bytes=window.sent_bytes - self._first_sent,
+                acked_bytes=window.acked_bytes - self._first_sent,
+                received_bytes=self._outbox.receipts.received_bytes - self._first_received,
+            )
 
     def outcome(self, cause: LoscarError) -> StreamOutcome:
         """Return what the attempt achieved, given the error that ended it."""
-        has_advanced = self._engine.transfers.num_advances > self._num_advances
+        has_advanced = (self._engine.run.initialized, self._engine.replica.position) != self._replica_version
         # A server that sends its workers away, for example to recover another replica, is working too.
         made_progress = has_advanced or self._ended_idle or self._was_dismissed
+        # How much of an upload has arrived may become known only when the next call resumes it.
+        uploaded_bytes = self._outbox.window.acked_bytes - self._earlier_acked
+        downloaded_bytes = self._outbox.receipts.received_bytes - self._first_received
+        moved_data = self._accepted and max(uploaded_bytes, downloaded_bytes) >= MIN_RECEIPT_BYTES
         was_refused = isinstance(cause, ProxyError) and not self._accepted
         cut = None
         if self._cut is not None and isinstance(cause, ConnectError) and not (self._was_dismissed or was_refused):
-            cut = replace(self._cut, stalled=self._fell_silent and not made_progress)
-        return StreamOutcome(self._accepted, made_progress, self._idle_s, cut)
+            cut = replace(self._cut, stalled=self._fell_silent and not (made_progress or moved_data))
+        return StreamOutcome(self._accepted, made_progress, self._idle_s, cut, moved_data, self._was_resumed)

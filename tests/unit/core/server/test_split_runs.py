@@ -207,7 +207,7 @@ def test_worker_that_returns_after_a_cut_keeps_its_work_without_a_message() -> N
     server = start(1, 2)
     first = report(server, 1)
     server.drop(1)
-    server.hello(3, "w1", was_cut=True)
+    server.hello(3, "w1")
     assert report(server, 3) == first
     assert "micro-batches" not in log(server)
 

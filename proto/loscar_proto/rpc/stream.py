@@ -1,0 +1,111 @@
+"""A reliable stream of messages between a worker and a server, which outlives the gRPC calls that carry it.
+
+A proxy may end every call after some bytes or seconds. Each side therefore counts the bytes that it has received, and
+keeps what it has sent until the peer confirms it. On the next call, both exchange their counts and send the rest again.
+Large messages travel in fragments, so that heartbeats can pass them and a short call still makes progress.
+
+The state machines notice none of this. See "Streams" in proto/SPEC.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from loscar_core.errors import MalformedMessageError
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.rpc.flow_control import MIN_RECEIPT_BYTES, Receipt
+from loscar_proto.rpc.outbox import Outbox, encode_frame
+
+RESUME_HEADER = "loscar-resume-bin"
+
+RESUME_TIMEOUT_S = 5.0
+"""Time for which both sides keep a stream whose call has broken. A killed worker delays one round by this time."""
+
+MAX_ASSEMBLED_BYTES = 32 << 20
+"""Size limit of a message that arrives in fragments. The largest message is a bucket of a top-k round."""
+
+_FRAME_TAG = encode_frame(pb.Frame())[:1]
+"""First byte of a gRPC message that holds a `Frame`. Testing it avoids parsing large messages twice."""
+
+
+class Arrival(NamedTuple):
+    """What one gRPC message has brought.
+
+    Attributes:
+        message: A complete serialized message for the state machine, or None.
+        has_advanced: Whether a transfer in either direction has advanced, as opposed to an exchange of heartbeats.
+    """
+
+    message: bytes | None = None
+    has_advanced: bool = False
+
+
+class Stream:
+    """One end of a stream. It sends through `outbox`, and turns the gRPC messages that arrive into whole messages.
+
+    Attributes:
+        id: The secret with which the worker resumes the stream. It is empty until the server has announced it, and for
+            a worker that does not resume streams.
+        call_number: The worker's number of the latest call.
+    """
+
+    def __init__(self, outbox: Outbox, stream_id: bytes = b"") -> None:
+        self.outbox = outbox
+        self.id = stream_id
+        self.call_number = 0
+        self._partial_message: bytearray | None = None
+
+    def make_resume(self) -> pb.Resume:
+        """Return the message that tells the peer from where to continue on a new call."""
+        received_bytes = self.outbox.receipts.received_bytes
+        return pb.Resume(stream_id=self.id, received_bytes=received_bytes, call_number=self.call_number)
+
+    def receive(self, data: bytes) -> Arrival:
+        """Process a gRPC message that follows the call's `Resume`. Raises MalformedMessageError if it is invalid."""
+        if not data.startswith(_FRAME_TAG):
+            self.outbox.on_received(len(data))
+            return Arrival(data)
+        frame = _parse_frame(data)
+        if frame.HasField("fragment"):
+            return self._add_fragment(frame.fragment)
+        receipt = Receipt(frame.receipt.received_bytes, frame.receipt.timestamp_ns)
+        return Arrival(has_advanced=self.outbox.on_receipt(receipt))
+
+    def _add_fragment(self, fragment: pb.Fragment) -> Arrival:
+        data = fragment.data
+        message = bytearray() if fragment.is_first else self._partial_message
+        if message is None:
+            raise MalformedMessageError("received a fragment of a message that has not begun")
+        if len(message) + len(data) > MAX_ASSEMBLED_BYTES:
+            raise MalformedMessageError(f"a message must have at most {MAX_ASSEMBLED_BYTES} bytes")
+        message += data
+        self.outbox.on_received(len(data))
+        self._partial_message = None if fragment.is_last else message
+        return Arrival(bytes(message) if fragment.is_last else None, has_advanced=len(data) >= MIN_RECEIPT_BYTES)
+
+
+def parse_resume_header(metadata: Iterable[tuple[str, str | bytes]]) -> pb.Resume | None:
+    """Return the worker's `Resume` from a call's metadata, or None. Raises MalformedMessageError if it is invalid."""
+    header = next((value for key, value in metadata if key == RESUME_HEADER), None)
+    try:
+        return pb.Resume.FromString(header) if isinstance(header, bytes) else None
+    except DecodeError as error:
+        raise MalformedMessageError(f"{RESUME_HEADER} is not a Resume message: {error}") from None
+
+
+def parse_resume_reply(data: bytes) -> pb.Resume:
+    """Return the server's `Resume` from the first message of a call. Raises MalformedMessageError if it has none."""
+    resume = _parse_frame(data).resume
+    if not resume.stream_id:
+        raise MalformedMessageError("the server's first message must name the stream")
+    return resume
+
+
+def _parse_frame(data: bytes) -> pb.Frame:
+    try:
+        return pb.ServerMessage.FromString(data).frame  # `WorkerMessage` has the same field.
+    except DecodeError as error:
+        raise MalformedMessageError(f"not a protocol message: {error}") from None
