@@ -102,7 +102,7 @@ def run_cell(cell: Cell, steps: int) -> dict[str, Any]:
     curve = [(each.time, each.loss) for each in result.evaluations]
     curve.append((seconds, task.evaluate(model).loss))
     assert result.tuner is not None
-    return {"curve": curve, "every": round(result.tuner.sweep_length * steps / max(1, result.rounds), 1)}
+    return {"curve": curve, "every": round(result.tuner.sweep_length * steps / max(1, result.status.round), 1)}
 
 
 def main() -> int:

@@ -302,7 +302,7 @@ def test_status_watch_prints_until_the_run_ends(processes: Processes) -> None:
         as_json = processes.loscar("status", "--watch", "--json", server.address)
         plain = processes.loscar("status", "--watch", server.address)
         wait_until(lambda: as_json.out.count("\n") >= 2, "a second status is printed")
-        plain.wait_for_output("round 0")
+        plain.wait_for_output("7 joined")
         server.end_run()
         while not session.finished:
             session.step()

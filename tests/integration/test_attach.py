@@ -145,7 +145,8 @@ def test_processes_of_torchrun_join_as_one_worker(processes: Processes, script: 
 
 
 def test_command_without_training_and_misplaced_options_are_rejected(processes: Processes) -> None:
-    idle = processes.loscar("join", "127.0.0.1:1", "--", sys.executable, "-c", "import torch")
+    server = processes.server()
+    idle = processes.loscar("join", server.address, "--", sys.executable, "-c", "import torch")
     assert idle.wait() == ConfigError.exit_code
     assert "no PyTorch optimizer has taken a step" in idle.err
     wrong = processes.loscar("join", "--lr", "0.1", "--", "true")
@@ -157,7 +158,7 @@ def test_command_without_training_and_misplaced_options_are_rejected(processes: 
     unused = processes.loscar("join", "--metrics", "127.0.0.1:0", "--", "true")
     assert unused.wait() == ConfigError.exit_code
     assert "--metrics applies only to a task" in unused.err
-    missing = processes.loscar("join", "--", "no-such-program")
+    missing = processes.loscar("join", server.address, "--", "no-such-program")
     assert missing.wait() == ConfigError.exit_code
     assert "no-such-program" in missing.err
 

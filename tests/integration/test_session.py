@@ -489,7 +489,7 @@ def test_waiting_worker_logs_the_reason_and_the_progress(
             threading.Timer(0.3, session.interrupt).start()
             assert not session.finish()
             caplog.clear()  # After the interrupt, the worker leaves immediately.
-        assert caplog.messages == ["early has left before the run's end: it keeps its local model, not the global one"]
+        assert caplog.messages == ["early has left before the run's end, so its own copy of the model is not final"]
         with other:
             pass  # This is the last worker, so the run ends.
     assert [departures(server, name)[-1].reason for name in ("early", "other")] == ["left", "finished"]

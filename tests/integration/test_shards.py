@@ -167,7 +167,9 @@ def test_overlapped_workers_end_with_the_global_model_of_all_shards(processes: P
     assert {record.shard for record in records} == {0, 1}
     for shard in (0, 1):
         shard_records = [record for record in records if record.shard == shard]
-        assert sum(record.kind == "final" for record in shard_records) == 2
+        assert sum(record.kind == "final" for record in shard_records) == 2, [
+            (r.kind, r.round) for r in shard_records[-6:]
+        ]
         assert sum(record.kind == "train" for record in shard_records) >= 4
     for session in sessions.values():
         assert session.status.contributions["outstanding"] == 0

@@ -98,7 +98,7 @@ def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:
 def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None:
     run = FaultyFleet(task(), Fleet((1, 1), pause=(0.3, 10.0)))
     result = run.run()
-    assert result.virtual_seconds < 300 * STEP_S + 3
+    assert result.status.elapsed_s < 300 * STEP_S + 3
     assert run.logged("the final model lacks progress of worker w1: it has taken no steps recently")
     assert result.vectors[1].tobytes() == result.vectors[0].tobytes()
 
@@ -259,7 +259,7 @@ def test_a_worker_that_does_not_recover_ends_with_an_error_and_is_not_awaited() 
     run = FaultyFleet(
         task("adam"), [1, 1], steps=500, lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.2 else 1
     )
-    assert run.run().virtual_seconds < 500 * STEP_S + 3
+    assert run.run().status.elapsed_s < 500 * STEP_S + 3
     assert type(run.errors[0]) is DivergedError
     assert "worker w0 has diverged" in str(run.errors[0])
 

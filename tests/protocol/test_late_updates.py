@@ -11,7 +11,6 @@ from fleets import Imitation
 from interrupted_run import InterruptedRun
 
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.server.status import build_status
 
 task = cache(Imitation)
 
@@ -69,8 +68,7 @@ def test_steps_that_duplicate_the_others_are_dropped_and_reported(restarts: bool
     assert "worker w0" in line
     assert 100 < total < 130
     assert 0.5 * total < dropped <= missed
-    assert result.lost_progress["w0"].startswith(f"{dropped} of its steps")
-    assert build_status(run.server, run.server.now).lost_progress == result.lost_progress
+    assert result.status.lost_progress["w0"].startswith(f"{dropped} of its steps")
     assert run.checkpoint is not None
     assert run.checkpoint.dropped_steps == {"w0": dropped}
 
@@ -79,7 +77,7 @@ def test_steps_that_duplicate_the_others_are_dropped_and_reported(restarts: bool
 def test_plain_mean_reports_no_dropped_steps() -> None:
     run = make_run(0.2, 0.2, aggregation=Aggregation.MEAN)
     run.disconnect(0, 4, 26)
-    assert not run.run().lost_progress
+    assert not run.run().status.lost_progress
 
 
 @pytest.mark.slow

@@ -110,7 +110,7 @@ def test_contribution_log_survives_a_resync() -> None:
     victim = run.workers[0]
     victim.engine.replica.digest ^= 1  # Only the digest is wrong, so the checks of the values still apply.
     check, run.check_worker = run.check_worker, lambda worker: None  # type: ignore[method-assign]
-    run.run(until=lambda: any(isinstance(e, fx.LogLine) and "diverged" in e.text for e in run.events))
+    run.run(until=lambda: any(isinstance(e, fx.LogLine) and "differ" in e.text for e in run.events))
     run.run(until=lambda: victim.engine.replica.digest == run.machine.replica.digest)  # type: ignore[union-attr]
     run.check_worker = check  # type: ignore[method-assign]
     run.run()

@@ -973,9 +973,9 @@ class Session:
             return
         if reason is None:
             reason = LeaveReason.FINISHED if servers.finished else LeaveReason.LEFT
-            if servers.stats.started and not (servers.finished or servers.stats.draining):
+            if servers.stats.started and not servers.finished:
                 name = servers.primary.communicator.status.name
-                log.warning("%s has left before the run's end: it keeps its local model, not the global one", name)
+                log.warning("%s has left before the run's end, so its own copy of the model is not final", name)
         servers.disconnect(reason, detail)
 
     def __enter__(self) -> Self:

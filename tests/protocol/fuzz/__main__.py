@@ -32,6 +32,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import FunctionType, ModuleType
 
+sys.path.append(str(Path(__file__).parents[2] / "harness"))  # Only pytest adds this directory by itself.
+
 from conversation import drive
 from honest import honest_runs
 from mutations import mutated, structured

@@ -83,6 +83,6 @@ def test_new_term_exceeds_all_terms_that_workers_reported() -> None:
     assert terms.start_term(make_replica())
     assert terms.current == 8
     assert terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=False) is None
-    assert "term 9" in (terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=True) or "")
+    assert "a newer server" in (terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=True) or "")
     with pytest.raises(RoundMismatchError, match="far beyond"):
         terms.check(hello("w3", term=8 + MAX_PLAUSIBLE_TERM_JUMP + 1))

@@ -91,7 +91,7 @@ def test_worker_rejects_another_run_and_an_earlier_term() -> None:
     engine.on_message(replace(welcome, term=2))  # Term 3 has not opened a round yet.
     engine.on_message(replace(welcome, term=3))
     engine.on_message(OpenRound(plan, 0.0))
-    with pytest.raises(RoundMismatchError, match="term 2"):
+    with pytest.raises(RoundMismatchError, match="this server is outdated"):
         engine.on_message(replace(welcome, term=2))
     engine.on_message(replace(welcome, term=2, recovering=True))
 
