@@ -40,8 +40,8 @@ class Worker:
                     for _ in range(10):
                         self.x += 0.05 * (self.goal - self.x)
                     yield from self.engine.make_contribution(effect, self.x[indices].copy(), NO_BUFFERS, 10, 0) or ()
-                case updates.AggregateUpdate(indices=indices, replica=old, new_replica=new, sent=sent):
-                    self.x[slice(None) if indices is None else indices] += new - old - (0 if sent is None else sent)
+                case updates.AggregateUpdate(indices=indices, aggregate=aggregate, sent=sent):
+                    self.x[indices] += aggregate.decode() - (0 if sent is None else sent.decode())
                 case updates.RunEnded(vector=vector):
                     self.x[:] = vector
 

@@ -15,10 +15,8 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-MAX_FREE_ARRAYS = 2
-
-MAX_FREE_BFLOAT16_ARRAYS = 16
-"""Number of free bfloat16 arrays to keep. A worker needs one for each round of a step, all at the same time."""
+MAX_FREE_ARRAYS = 24
+"""Number of free arrays to keep. A worker needs one for each round of a step, all at the same time."""
 
 MAX_OVERSIZE_VALUES = 1
 """Number of values by which a reused array may exceed the requested size. The rounds of a sweep differ by one."""
@@ -37,7 +35,7 @@ def _map_anonymous(size: int) -> mmap.mmap:
 class ArrayPool:
     """Allocates arrays, and takes an array's memory back when its last view is dropped. It is thread-safe.
 
-    Free memory is kept only until a large array of the same dtype and a different size is requested.
+    Free memory is kept only until a large array of a different size is requested.
 
     Args:
         file_allocator: Returns a file-backed float32 array with the given number of values, or None if the disk is
@@ -52,16 +50,10 @@ class ArrayPool:
     def __init__(self, file_allocator: Callable[[int], NDArray[np.float32] | None] = lambda _: None) -> None:
         self._file_allocator = file_allocator
         self._free_arrays: deque[NDArray[np.float32]] = deque(maxlen=MAX_FREE_ARRAYS)
-        self._free_bfloat16_arrays: deque[NDArray[np.float32]] = deque(maxlen=MAX_FREE_BFLOAT16_ARRAYS)
 
     def clear(self) -> None:
         """Return the free memory to the operating system."""
         self._free_arrays.clear()
-        self.clear_bfloat16()
-
-    def clear_bfloat16(self) -> None:
-        """Return the memory of free bfloat16 arrays to the operating system."""
-        self._free_bfloat16_arrays.clear()
 
     def allocate_on_disk(self, size: int) -> NDArray[np.float32]:
         """Return an uninitialized float32 array of shape (size,) that is backed by a file, or by RAM if that fails."""
@@ -70,29 +62,22 @@ class ArrayPool:
 
     def allocate(self, size: int) -> NDArray[np.float32]:
         """Return an uninitialized float32 array of shape (size,)."""
-        return self._allocate(size, self._free_arrays)
-
-    def allocate_bfloat16(self, size: int) -> NDArray[np.uint16]:
-        """Return an uninitialized uint16 array of shape (size,), for the bits of bfloat16 values."""
-        return self._allocate((size + 1) // 2, self._free_bfloat16_arrays).view(np.uint16)[:size]
-
-    def copy(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Return a writable copy of a 1-D float32 array."""
-        array = self.allocate(values.size)
-        array[:] = values
-        return array
-
-    def _allocate(self, size: int, free_arrays: deque[NDArray[np.float32]]) -> NDArray[np.float32]:
         if size < self.min_pooled_size:
             return np.empty(size, np.float32)
         owner = None
         with contextlib.suppress(IndexError):  # The pool is empty, possibly because of another thread.
             while owner is None or not size <= owner.size <= size + MAX_OVERSIZE_VALUES:
-                owner = free_arrays.pop()
+                owner = self._free_arrays.pop()
         if owner is None or not size <= owner.size <= size + MAX_OVERSIZE_VALUES:
             owner = np.frombuffer(_map_anonymous(4 * size), np.float32)
         # Basing the array on a memoryview makes NumPy keep `array`, not `owner`, as the base of its views. The
         # finalizer therefore runs only after the last view is gone.
         array = np.frombuffer(owner.data, np.float32, size)
-        weakref.finalize(array, free_arrays.append, owner).atexit = False
+        weakref.finalize(array, self._free_arrays.append, owner).atexit = False
+        return array
+
+    def copy(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return a writable copy of a 1-D float32 array."""
+        array = self.allocate(values.size)
+        array[:] = values
         return array

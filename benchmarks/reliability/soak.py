@@ -171,7 +171,7 @@ class Worker:
         if engine is None or self._connection is None:
             return
         size = opened.indices.size
-        values = engine.replica.gather(plan, opened.indices, 0, size) + self._noise[:size]
+        values = engine.replica.gather(opened.indexer) + self._noise[:size]
         messages = engine.make_contribution(opened, values, NO_BUFFERS, 1, 0)
         if messages:
             self._sent = plan.round, time.perf_counter()

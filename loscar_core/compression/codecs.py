@@ -5,7 +5,8 @@ The codecs with less than a byte per value are in `packed.py`.
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from collections.abc import Iterator
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,8 +50,24 @@ def require_finite(values: NDArray[np.float32], label: str) -> None:
         )
 
 
-class Codec(Protocol):
-    """The encoder and decoder of one wire dtype.
+def as_bytes(values: NDArray[Any]) -> memoryview:
+    """Return the bytes of an array. They are copied only if the array is not contiguous."""
+    # An empty memoryview cannot be cast.
+    return np.ascontiguousarray(values).data.cast("B") if values.size else memoryview(b"")
+
+
+def round_to_half_precision(values: Floats, dtype: str) -> Floats:
+    """Return finite float32 values rounded to "bfloat16" or "float16" and clamped to its range, in float32."""
+    if dtype == "float16":
+        return np.clip(values, -_FLOAT16_MAX, _FLOAT16_MAX).astype(np.float16).astype(np.float32)
+    codec = BFloat16Codec()
+    return codec.values(codec.encode(values), values.size)
+
+
+class Codec:
+    """Base class of the encoders and decoders of the wire dtypes.
+
+    Only `validate` checks a payload. The other methods need a valid one, so that it is checked once, when it arrives.
 
     Attributes:
         itemsize: Bytes per value, excluding scales.
@@ -60,57 +77,68 @@ class Codec(Protocol):
 
     def size(self, count: int) -> int:
         """Return the size in bytes of `count` encoded values. It never decreases as `count` grows."""
+        return int(count * self.itemsize)
 
-    def encode(self, values: Floats) -> bytes:
+    def encode(self, values: Floats) -> Payload:
         """Encode a 1-D float32 array so that every zero decodes to zero. Raise NonFiniteError for NaN or infinity."""
+        raise NotImplementedError
 
-    def decode(self, payload: Payload, out: Floats) -> None:
-        """Decode a payload of `size(len(out))` bytes into `out`.
+    def validate(self, payload: Payload, count: int) -> float:
+        """Check a payload of `size(count)` bytes, and return an upper bound of the magnitudes of its values.
 
         Raises:
             NonFiniteError: If a value is NaN or infinite.
             MalformedMessageError: If the payload is not a valid encoding.
         """
+        values = self.values(payload, count)
+        largest = float(max(values.max(initial=0), -values.min(initial=0)))
+        if not largest < np.inf:
+            require_finite(values, "received values")
+        return largest
+
+    def decode(self, payload: Payload, out: Floats) -> None:
+        """Store the values of a payload in `out`, a contiguous float32 vector."""
+        raise NotImplementedError
+
+    def values(self, payload: Payload, count: int) -> Floats:
+        """Return the `count` values of a payload in float32. The array may be a read-only view of the payload."""
+        out = np.empty(count, np.float32)
+        self.decode(payload, out)
+        return out
+
+    def decode_add(self, payload: Payload, out: Floats, factor: float) -> None:
+        """Add `float32(factor)` times the values of a payload to `out`, a contiguous float32 vector."""
+        values = self.values(payload, out.size)
+        if factor == -1:
+            out -= values
+        else:
+            out += values if factor == 1 else np.float32(factor) * values
+
+    def cut(self, payload: Payload, count: int, start: int, stop: int) -> Payload:
+        """Return the payload of the values [start, stop) of a payload of `count` values.
+
+        Both bounds must be multiples of `QUANTIZATION_BLOCK_SIZE` or equal to `count`.
+        """
+        return memoryview(payload)[self.size(start) : self.size(stop)]
 
 
-class _FixedWidthCodec:
-    """Base class of the codecs without scales, in which every value takes `itemsize` bytes."""
-
-    itemsize: float
-
-    def size(self, count: int) -> int:
-        return int(count * self.itemsize)
-
-
-class Float32Codec(_FixedWidthCodec):
-    """IEEE 754 binary32: exact."""
+class Float32Codec(Codec):
+    """IEEE 754 binary32: exact. A payload is a view of its values, which must not change while it is in use."""
 
     itemsize = 4.0
 
-    def encode(self, values: Floats) -> bytes:
+    def encode(self, values: Floats) -> Payload:
         require_finite(values, OUTGOING_VALUES_LABEL)
-        return values.astype("<f4", copy=False).tobytes()
+        return as_bytes(values.astype("<f4", copy=False)).toreadonly()
 
     def decode(self, payload: Payload, out: Floats) -> None:
-        out[:] = np.frombuffer(payload, dtype="<f4")
-        require_finite(out, "received values")
+        out[:] = self.values(payload, out.size)
+
+    def values(self, payload: Payload, count: int) -> Floats:
+        return np.frombuffer(memoryview(payload).toreadonly(), "<f4").astype(np.float32, copy=False)
 
 
-class Float16Codec(_FixedWidthCodec):
-    """IEEE 754 binary16, rounded to nearest, ties to even."""
-
-    itemsize = 2.0
-
-    def encode(self, values: Floats) -> bytes:
-        require_finite(values, OUTGOING_VALUES_LABEL)
-        return np.clip(values, -_FLOAT16_MAX, _FLOAT16_MAX).astype("<f2").tobytes()
-
-    def decode(self, payload: Payload, out: Floats) -> None:
-        out[:] = np.frombuffer(payload, dtype="<f2")
-        require_finite(out, "received values")
-
-
-class BFloat16Codec(_FixedWidthCodec):
+class BFloat16Codec(Codec):
     """The upper half of a float32, rounded to nearest, ties to even."""
 
     itemsize = 2.0
@@ -135,13 +163,10 @@ class BFloat16Codec(_FixedWidthCodec):
         return upper_bits.astype("<u2", copy=False).tobytes()
 
     def decode(self, payload: Payload, out: Floats) -> None:
-        bits = out.view(np.uint32)
-        bits[:] = np.frombuffer(payload, dtype="<u2")
-        np.left_shift(bits, np.uint32(16), out=bits)
-        require_finite(out, "received values")
+        np.left_shift(np.frombuffer(payload, "<u2"), np.uint32(16), out=out.view(np.uint32), dtype=np.uint32)
 
 
-class Int8Codec:
+class Int8Codec(Codec):
     """Quantizes blocks of 512 values to int8. The last block may be shorter.
 
     Each block is a float32 scale, max|x| / 127, followed by an integer q in [-127, 127] per value. A value decodes to
@@ -189,28 +214,29 @@ class Int8Codec:
             np.copyto(out_rows[:, _SCALE_SIZE:].view(np.int8), quotients, casting="unsafe")
         return rows
 
-    def decode(self, payload: Payload, out: Floats) -> None:
-        raw = np.frombuffer(payload, dtype=np.uint8)
-        full_blocks = out.size // QUANTIZATION_BLOCK_SIZE
-        row_bytes = _SCALE_SIZE + QUANTIZATION_BLOCK_SIZE
-        split = full_blocks * QUANTIZATION_BLOCK_SIZE
-        self._dequantize(
-            raw[: full_blocks * row_bytes].reshape(full_blocks, row_bytes),
-            out[:split].reshape(full_blocks, QUANTIZATION_BLOCK_SIZE),
-        )
-        if split < out.size:
-            self._dequantize(raw[full_blocks * row_bytes :].reshape(1, -1), out[split:].reshape(1, -1))
+    def validate(self, payload: Payload, count: int) -> float:
+        largest = 0.0
+        for scales, integers in self._blocks(payload, count):
+            if not np.all(np.isfinite(scales)):
+                raise NonFiniteError("received values: a scale is not finite")
+            if np.any(np.signbit(scales)):
+                raise MalformedMessageError("a scale is negative")
+            largest = max(largest, float(scales.max()))
+            if largest > self.SCALE_MAX:
+                raise NonFiniteError("received values: a scale is so large that its values overflow")
+            if int(integers.min()) < -self._LIMIT:
+                raise MalformedMessageError(f"an integer is below -{self._LIMIT:g}")
+        return largest * 128
 
-    def _dequantize(self, rows: NDArray[np.uint8], out: Floats) -> None:
-        """Decode rows of bytes from `_quantize` into `out`, which has one row per block."""
-        scales = np.ascontiguousarray(rows[:, :_SCALE_SIZE]).view("<f4").astype(np.float32, copy=False)
-        if not np.all(np.isfinite(scales)):
-            raise NonFiniteError("received values: a scale is not finite")
-        if np.any(np.signbit(scales)):
-            raise MalformedMessageError("a scale is negative")
-        if scales.size and scales.max() > self.SCALE_MAX:
-            raise NonFiniteError("received values: a scale is so large that its values overflow")
-        integers = rows[:, _SCALE_SIZE:].view(np.int8)
-        if integers.size and int(integers.min()) < -self._LIMIT:
-            raise MalformedMessageError(f"an integer is below -{self._LIMIT:g}")
-        np.multiply(integers, scales, out=out, dtype=np.float32)
+    def decode(self, payload: Payload, out: Floats) -> None:
+        for scales, integers in self._blocks(payload, out.size):
+            np.multiply(integers, scales, out=out[: integers.size].reshape(integers.shape), dtype=np.float32)
+            out = out[integers.size :]
+
+    def _blocks(self, payload: Payload, count: int) -> Iterator[tuple[Floats, NDArray[np.int8]]]:
+        """Yield the scales and the integers of the complete blocks, one row per block, and then of a shorter one."""
+        raw = np.frombuffer(payload, dtype=np.uint8)
+        split = self.size(count - count % QUANTIZATION_BLOCK_SIZE)
+        for rows in (raw[:split].reshape(-1, self.size(QUANTIZATION_BLOCK_SIZE)), raw[np.newaxis, split:]):
+            if rows.size:
+                yield np.ascontiguousarray(rows[:, :_SCALE_SIZE]).view("<f4"), rows[:, _SCALE_SIZE:].view(np.int8)

@@ -14,17 +14,9 @@ import math
 from enum import Enum
 
 import numpy as np
-from numpy.typing import NDArray
 
-from loscar_core.compression.codecs import (
-    OUTGOING_VALUES_LABEL,
-    BFloat16Codec,
-    Codec,
-    Float16Codec,
-    Float32Codec,
-    Int8Codec,
-)
 from loscar_core.compression.codecs import QUANTIZATION_BLOCK_SIZE as QUANTIZATION_BLOCK_SIZE
+from loscar_core.compression.codecs import BFloat16Codec, Codec, Float32Codec, Floats, Int8Codec
 from loscar_core.compression.codecs import Payload as Payload
 from loscar_core.compression.codecs import require_finite as require_finite
 from loscar_core.compression.packed import Int4Codec, PackedCodec, RotatingCodec
@@ -42,7 +34,6 @@ class WireDtype(Enum):
 
     FLOAT32 = "float32", Float32Codec()
     BFLOAT16 = "bfloat16", BFloat16Codec()
-    FLOAT16 = "float16", Float16Codec()
     INT8 = "int8", Int8Codec()
     INT4 = "int4", Int4Codec()
     INT2 = "int2", RotatingCodec(bits=2)
@@ -91,163 +82,81 @@ def value_count(wire_dtype: WireDtype, size: int, max_count: int) -> int:
     return count
 
 
-def encode(values: NDArray[np.float32], wire_dtype: WireDtype) -> bytes:
-    """Encode a 1-D float32 array in a wire dtype.
+def encode(values: Floats, wire_dtype: WireDtype) -> Payload:
+    """Encode a 1-D float32 array. A float32 payload is a view of `values`, which must not change while it is in use.
 
     Raises:
         MalformedMessageError: If `values` is not a 1-D float32 array.
         NonFiniteError: If a value is NaN or infinite.
     """
-    _check_vector(values)
+    if values.ndim != 1 or values.dtype != np.float32:
+        raise MalformedMessageError(f"values must be 1-D float32, not {values.ndim}-D {values.dtype.name}")
     return wire_dtype.codec.encode(values)
 
 
-def encode_view(values: NDArray[np.float32], wire_dtype: WireDtype) -> Payload:
-    """Encode a 1-D float32 array in a wire dtype.
-
-    For float32 the result is a view of `values`, which must not change while the view is in use.
-    """
-    if wire_dtype is not WireDtype.FLOAT32:
-        return encode(values, wire_dtype)
-    _check_vector(values)
-    require_finite(values, OUTGOING_VALUES_LABEL)
-    if values.size == 0:
-        return b""
-    return np.ascontiguousarray(values, dtype="<f4").data.cast("B").toreadonly()
+def encode_and_subtract(values: Floats, wire_dtype: WireDtype) -> bytes:
+    """Encode a contiguous 1-D float32 array like `encode`, and replace its values by their quantization errors."""
+    payload = bytes(encode(values, wire_dtype))
+    wire_dtype.codec.decode_add(payload, values, -1.0)
+    return payload
 
 
-def decode(
-    payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float | None = None
-) -> NDArray[np.float32]:
-    """Decode `count` values into a 1-D float32 array. For float32, the result is a read-only view of the payload.
+def validate_payload(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float = math.inf) -> None:
+    """Check that a payload encodes `count` values. For int4, int2 and int1, this usually reads only the scales.
 
     Raises:
         MalformedMessageError: If the payload has the wrong size or an invalid encoding.
         DivergedError: If a value's magnitude exceeds `max_magnitude`.
         NonFiniteError: If a value is NaN or infinite.
     """
-    _check_payload(payload, wire_dtype, count)
-    if wire_dtype is WireDtype.FLOAT32:
-        out = np.frombuffer(payload, dtype="<f4").astype(np.float32, copy=False)
-        out.flags.writeable = False
-    else:
-        out = np.empty(count, dtype=np.float32)
-        wire_dtype.codec.decode(payload, out)
-        if max_magnitude is not None and _scales_prove_bound(payload, wire_dtype, count, max_magnitude):
-            return out
-    # The bounds check also detects NaN and infinity, which saves a pass over the values.
-    if max_magnitude is not None and count > 0:
-        if not (out.max() <= max_magnitude and out.min() >= -max_magnitude):
-            require_finite(out, "received values")
-            raise DivergedError(f"values beyond ±{max_magnitude:g}")
-    elif wire_dtype is WireDtype.FLOAT32:
-        require_finite(out, "received values")  # The other codecs check this while they decode.
-    return out
+    codec, expected = wire_dtype.codec, payload_size(wire_dtype, count)
+    if len(payload) != expected:
+        raise MalformedMessageError(f"{count} {wire_dtype.value} values take {expected} bytes, not {len(payload)}")
+    may_be_too_large = codec.validate(payload, count) > max_magnitude
+    if may_be_too_large and np.abs(codec.values(payload, count)).max() > max_magnitude:
+        raise DivergedError(f"values beyond ±{max_magnitude:g}")
 
 
-def decode_into(payload: Payload, wire_dtype: WireDtype, out: NDArray[np.float32]) -> None:
-    """Decode a payload into `out`, a contiguous and writable 1-D float32 array. After an error, `out` is undefined.
-
-    Raises:
-        MalformedMessageError: If `out` is unsuitable, or the payload has the wrong size or an invalid encoding.
-        NonFiniteError: If a value is NaN or infinite.
-    """
-    _check_output(out)
-    _check_payload(payload, wire_dtype, out.size)
-    wire_dtype.codec.decode(payload, out)
+def decode(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float = math.inf) -> Floats:
+    """Check a payload with `validate_payload`, and return its values. For float32, they are a read-only view of it."""
+    validate_payload(payload, wire_dtype, count, max_magnitude)
+    return wire_dtype.codec.values(payload, count)
 
 
-def decode_add(payload: Payload, wire_dtype: WireDtype, out: NDArray[np.float32], factor: float = 1.0) -> None:
-    """Compute `out += float32(factor) * decode(payload)`, in one pass for int4, int2 and int1.
-
-    `out` is a contiguous and writable 1-D float32 array. It is not changed if an error is raised.
-
-    Raises:
-        MalformedMessageError: If `out` is unsuitable, or the payload has the wrong size or an invalid encoding.
-        NonFiniteError: If a decoded value is NaN or infinite.
-    """
-    _check_output(out)
-    _check_payload(payload, wire_dtype, out.size)
-    if isinstance(wire_dtype.codec, PackedCodec):
-        wire_dtype.codec.decode_add(payload, out, factor)
-    else:
-        values = decode(payload, wire_dtype, out.size)
-        out += values if factor == 1 else np.float32(factor) * values
-
-
-def encode_and_subtract(values: NDArray[np.float32], wire_dtype: WireDtype) -> bytes:
-    """Encode a contiguous and writable 1-D float32 array, and replace its values by their quantization errors.
-
-    Raises:
-        MalformedMessageError: If `values` is unsuitable.
-        NonFiniteError: If a value is NaN or infinite. `values` is not changed then.
-    """
-    payload = encode(values, wire_dtype)
-    decode_add(payload, wire_dtype, values, -1.0)
-    return payload
-
-
-def validate_payload(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float | None = None) -> None:
-    """Raise the error that `decode` would raise. For int4, int2 and int1, this usually reads only the scales."""
-    _check_payload(payload, wire_dtype, count)
-    if not _scales_prove_bound(payload, wire_dtype, count, math.inf if max_magnitude is None else max_magnitude):
-        decode(payload, wire_dtype, count, max_magnitude)
-
-
-def slice_payload(payload: Payload, wire_dtype: WireDtype, count: int, start: int, stop: int) -> Payload:
-    """Return the payload that encodes the values [start, stop) of a payload of `count` values.
-
-    Both bounds must be multiples of `QUANTIZATION_BLOCK_SIZE` or equal to `count`.
-    """
+def payload_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> Floats:
+    """Return the `block_norms` of a valid payload of `count` values, without decoding int4, int2 and int1."""
     codec = wire_dtype.codec
-    if stop - start == count:
-        return payload
-    if isinstance(codec, PackedCodec):
-        return codec.cut(payload, count, start, stop)
-    return memoryview(payload)[codec.size(start) : codec.size(stop)]
-
-
-def payload_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> NDArray[np.float32]:
-    """Return the Euclidean norm of each block of 512 encoded values, as ⌈count/512⌉ float32.
-
-    int4, int2 and int1 are not decoded for this, so the result may differ from the decoded values' norms by rounding.
-
-    Raises:
-        MalformedMessageError: If the payload has the wrong size or an invalid encoding.
-        NonFiniteError: If a value is NaN or infinite.
-    """
-    _check_payload(payload, wire_dtype, count)
-    codec = wire_dtype.codec
-    if isinstance(codec, PackedCodec):
-        squares = codec.squared_norms(payload, count)
-        per_block = QUANTIZATION_BLOCK_SIZE // codec.group_size
-    else:
-        squares = np.square(decode(payload, wire_dtype, count), dtype=np.float64)
-        per_block = QUANTIZATION_BLOCK_SIZE
-    norms = np.sqrt(np.add.reduceat(squares, np.arange(0, squares.size, per_block)))
-    finite_norms: NDArray[np.float32] = np.minimum(norms, np.finfo(np.float32).max).astype(np.float32)
+    if not isinstance(codec, PackedCodec):
+        return block_norms(codec.values(payload, count))
+    squares = codec.squared_norms(payload, count)
+    norms = np.sqrt(np.add.reduceat(squares, np.arange(0, squares.size, QUANTIZATION_BLOCK_SIZE // codec.group_size)))
+    finite_norms: Floats = np.minimum(norms, np.finfo(np.float32).max).astype(np.float32)
     return finite_norms
 
 
-def _scales_prove_bound(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float) -> bool:
-    """Return whether the payload's scales alone show that no value's magnitude exceeds `max_magnitude`."""
-    codec = wire_dtype.codec
-    return isinstance(codec, PackedCodec) and codec.magnitude_bound(payload, count) <= max_magnitude
+def block_norms(values: Floats, wire_dtype: WireDtype = WireDtype.FLOAT32) -> Floats:
+    """Return the Euclidean norm of each block of 512 values, as ⌈n/512⌉ float32. The last block may be shorter.
+
+    If the values were decoded from a `wire_dtype` with less than a byte per value, the norms are computed in float64.
+    They then equal those of `payload_norms`, which does not decode the values.
+    """
+    if wire_dtype.itemsize >= 1:
+        norms = _block_norms(values)
+        if not np.isinf(norms).any():  # The squares of values above 1e19 overflow in float32.
+            return norms
+    return _block_norms(values.astype(np.float64)).astype(np.float32)
 
 
-def _check_output(out: NDArray[np.float32]) -> None:
-    _check_vector(out)
-    if not out.flags.c_contiguous or not out.flags.writeable:
-        raise MalformedMessageError("the output must be contiguous and writable")
+def split_into_blocks(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return views of the complete blocks of 512 values, one per row, and of the remaining values."""
+    end = values.size - values.size % QUANTIZATION_BLOCK_SIZE
+    return values[:end].reshape(-1, QUANTIZATION_BLOCK_SIZE), values[end:]
 
 
-def _check_vector(values: NDArray[np.float32]) -> None:
-    if values.ndim != 1 or values.dtype != np.float32:
-        raise MalformedMessageError(f"values must be 1-D float32, not {values.ndim}-D {values.dtype.name}")
-
-
-def _check_payload(payload: Payload, dtype: WireDtype, count: int) -> None:
-    expected = payload_size(dtype, count)
-    size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
-    if size != expected:
-        raise MalformedMessageError(f"{count} {dtype.value} values take {expected} bytes, not {size}")
+def _block_norms(values: np.ndarray) -> Floats:
+    blocks, rest = split_into_blocks(values)
+    with np.errstate(over="ignore"):
+        squares = np.einsum("ij,ij->i", blocks, blocks)
+        # `dot` would call BLAS, and MKL rounds differently depending on the address of the array.
+        norms: Floats = np.sqrt(np.append(squares, np.einsum("i,i", rest, rest)) if rest.size else squares)
+    return norms

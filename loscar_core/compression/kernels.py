@@ -268,23 +268,6 @@ def sum_lookups(rows: Any, offsets: Any, table: Any, out: Any) -> None:
         out[row] = total
 
 
-@_kernel(_input(types.float32, 1), _input(types.float32, 1), _output(types.uint16, 1))
-def subtract_to_bfloat16(values: Any, replica: Any, out: Any) -> None:
-    """Store the bits of `values - replica` in bfloat16, like the function of this name in `bfloat16.py`."""
-    for i in range(len(out)):
-        difference = np.float32(values[i] - replica[i])
-        bits = difference.view(np.uint32)
-        rounded = np.uint32(bits + np.uint32(0x7FFF) + np.uint32(bits >> 16 & 1))
-        out[i] = np.uint16(0x7FC0) if np.isnan(difference) else np.uint16(rounded >> 16)
-
-
-@_kernel(_input(types.uint16, 1), _output(types.uint32, 1))
-def widen_bfloat16(bits: Any, out: Any) -> None:
-    """Store the float32 bit pattern of each bfloat16 bit pattern in `out`."""
-    for i in range(len(out)):
-        out[i] = np.uint32(bits[i]) << 16
-
-
 def encode(values: Any, bits: int, headers: Any, packed: Any) -> bool:
     """Encode each row of `values` into an entry of `headers` and a row of `packed`. Return whether all are finite."""
     if bits == 4:

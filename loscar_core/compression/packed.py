@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.compression import packed_format as fmt
-from loscar_core.compression.codecs import OUTGOING_VALUES_LABEL, Floats, Payload, require_finite
+from loscar_core.compression.codecs import OUTGOING_VALUES_LABEL, Codec, Floats, Payload, require_finite
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.units import ceil_div
 
@@ -53,12 +53,7 @@ def load_kernels() -> None:
     _kernels = kernels
 
 
-def loaded_kernels() -> ModuleType | None:
-    """Return the module of compiled loops if `load_kernels` has finished, and otherwise None."""
-    return _kernels
-
-
-class PackedCodec:
+class PackedCodec(Codec):
     """Base class of the codecs with several codes per byte.
 
     Args:
@@ -128,25 +123,29 @@ class PackedCodec:
         self._decode(payload, out, None)
 
     def decode_add(self, payload: Payload, out: Floats, factor: float) -> None:
-        """Add `factor` times the decoded values to `out`, which is not changed if the payload is invalid."""
         self._decode(payload, out, np.float32(factor))
 
     def cut(self, payload: Payload, count: int, start: int, stop: int) -> bytes:
-        """Return the payload of the values [start, stop) of a payload of `count` values, cut between groups."""
         headers, packed = self._split(np.frombuffer(payload, np.uint8), count)
         groups = slice(start // self.group_size, ceil_div(stop, self.group_size))
         codes = slice(start // self._codes_per_byte, ceil_div(stop, self._codes_per_byte))
         return headers[groups].tobytes() + packed[codes].tobytes()
 
-    def magnitude_bound(self, payload: Payload, count: int) -> float:
-        """Validate a payload of `count` values, and return an upper bound of their magnitudes."""
+    def validate(self, payload: Payload, count: int) -> float:
         headers, _ = self._split(np.frombuffer(payload, np.uint8), count)
-        return float(np.uint32(self._validate(headers) << 16).view(np.float32)) * self._max_level
+        largest = int(np.maximum.reduce(headers & self._scale_mask, initial=0))
+        if largest > self._max_header:
+            scales = self._scales(headers)
+            if not np.isfinite(scales).all():
+                raise NonFiniteError("received values: a scale is not finite")
+            if np.signbit(scales).any():
+                raise MalformedMessageError("a scale is negative")
+            raise NonFiniteError("received values: a scale is so large that its values overflow")
+        return float(np.uint32(largest << 16).view(np.float32)) * self._max_level
 
     def squared_norms(self, payload: Payload, count: int) -> NDArray[np.float64]:
-        """Validate a payload of `count` values, and return each group's sum of squares without decoding the values."""
+        """Return each group's sum of squares in a payload of `count` values, without decoding them."""
         headers, packed = self._split(np.frombuffer(payload, np.uint8), count)
-        self._validate(headers)
         groups = count // self.group_size
         # A rotation preserves the norm, so the levels of the codes suffice.
         sums = np.full(headers.size, self.group_size, np.float64)
@@ -173,7 +172,6 @@ class PackedCodec:
     def _decode(self, payload: Payload, out: Floats, factor: np.float32 | None) -> None:
         """Store the decoded values in `out` if `factor` is None, and otherwise add their multiple to it."""
         headers, packed = self._split(np.frombuffer(payload, np.uint8), out.size)
-        self._validate(headers)
         offsets = self.table_offsets(headers)
         done = 0
         if _kernels is not None:
@@ -221,18 +219,6 @@ class PackedCodec:
     def _scales(self, headers: Headers) -> Floats:
         scales: Floats = ((headers & self._scale_mask).astype(np.uint32) << 16).view(np.float32)
         return scales
-
-    def _validate(self, headers: Headers) -> int:
-        """Raise if a header is invalid, and return the bit pattern of the largest scale."""
-        largest = int(np.maximum.reduce(headers & self._scale_mask, initial=0))
-        if largest > self._max_header:
-            scales = self._scales(headers)
-            if not np.isfinite(scales).all():
-                raise NonFiniteError("received values: a scale is not finite")
-            if np.signbit(scales).any():
-                raise MalformedMessageError("a scale is negative")
-            raise NonFiniteError("received values: a scale is so large that its values overflow")
-        return largest
 
 
 class Int4Codec(PackedCodec):

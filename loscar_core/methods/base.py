@@ -79,8 +79,6 @@ class Method:
         ignores_catch_up: If True, a worker that catches up on missed rounds leaves its local parameters unchanged.
         requires_shared_selection: The reason why all workers must select the same coordinates, which rules out top-k
             selection; empty if they need not. It continues the sentence "method NAME, which …".
-        elementwise: Whether `merge` treats each coordinate independently, so that it may be called on slices of a round
-            to save memory. Subclasses do not inherit this flag.
         option_aliases: Field name for each option whose name is a Python keyword, such as `{"lambda": "push"}`.
 
     Raises:
@@ -111,12 +109,9 @@ class Method:
     defaults: ClassVar[Mapping[str, Any]] = {}
     ignores_catch_up: ClassVar[bool] = False
     requires_shared_selection: ClassVar[str] = ""
-    elementwise: ClassVar[bool] = False
     option_aliases: ClassVar[Mapping[str, str]] = {}
 
     def __init_subclass__(cls) -> None:
-        # A subclass may override `merge` with one that needs all coordinates at once.
-        cls.elementwise = vars(cls).get("elementwise", False)
         if not cls.__module__.startswith(__package__):
             cls.name = f"{cls.__module__}:{cls.__qualname__}"
 

@@ -13,7 +13,6 @@ class LoscarSgd(Method):
     """Sparse Local SGD that trains while rounds are in flight. `kind` selects how the late aggregate is merged."""
 
     name = "loscar"
-    elementwise = True
 
     kind: MergeKind = field(default=MergeKind.DELAY_CORRECTED, metadata={"option": False})
 

@@ -10,19 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import Self
 
 from loscar_core.compression.checksum import crc32
+from loscar_core.compression.codecs import as_bytes as as_bytes
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import SnapshotHeader
 from loscar_core.protocol.round_plan import HistoryEntry, RoundHistory, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
+from loscar_core.selection.selectors import Indexer, as_indices
 
 Floats = NDArray[np.float32]
 
@@ -59,12 +59,6 @@ def read_only_view(values: Floats) -> Floats:
     view: Floats = values.view()
     view.flags.writeable = False
     return view
-
-
-def as_bytes(values: NDArray[Any]) -> memoryview:
-    """Return the bytes of an array. They are copied only if the array is not contiguous."""
-    # An empty memoryview cannot be cast.
-    return np.ascontiguousarray(values).data.cast("B") if values.size else memoryview(b"")
 
 
 @dataclass
@@ -143,13 +137,9 @@ class GlobalModelReplica:
         duplicate.history.entries.extend(self.history.entries)
         return duplicate
 
-    def gather(self, plan: RoundPlan, indices: Indexer, start: int, stop: int) -> Floats:
-        """Return the parameters at the coordinates `indices[start:stop]` of a round. The result may be a view."""
-        if isinstance(indices, slice):
-            return self.vector[indices][start:stop]
-        if plan.selection is SelectionKind.ALL:
-            return self.vector[start:stop]
-        return self.vector.take(indices[start:stop])
+    def gather(self, indexer: Indexer) -> Floats:
+        """Return the parameters at the coordinates `indexer`: a view for a slice, and otherwise a copy."""
+        return self.vector[indexer] if isinstance(indexer, slice) else self.vector.take(indexer)
 
     def commit(
         self,
@@ -167,7 +157,7 @@ class GlobalModelReplica:
 
         Args:
             plan: Plan of the round, which must directly follow `position.round`.
-            indices: The round's coordinates. They are ignored for a dense round.
+            indices: The round's coordinates.
             values: New float32 values of those coordinates.
             buffers: New buffer vector, which is not copied, or None if the buffers are unchanged.
             digest: Result of `next_digest` for this round.
@@ -176,10 +166,7 @@ class GlobalModelReplica:
         """
         if plan.round != self.position.round + 1:
             raise AssertionError(f"round {plan.round} committed on top of {self.position}")
-        if plan.selection is SelectionKind.ALL:
-            self.vector[:] = values
-        else:
-            self.vector[indices] = values
+        self.vector[indices] = values
         if buffers is not None and buffers.size:
             self.buffers = buffers
         self.digest = digest

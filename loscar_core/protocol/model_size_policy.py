@@ -51,12 +51,7 @@ class MemoryPolicy:
         keeps_unconfirmed_sum: Whether a worker keeps the sum of its contributions to an unconfirmed term, so that it
             can send them again if that term is abandoned.
         residual_on_disk: Whether the server keeps its error-feedback residual in a memory-mapped file.
-        merges_from_payloads: Whether a worker adds quantized values to its model and to its replica straight from the
-            messages, without decoded copies.
-        stages_in_bfloat16: Whether a worker holds staged deltas and pending merges in bfloat16. The rounding error
-            remains in the worker's unsent changes.
-        keeps_contributions_encoded: Whether waiting contributions are kept only in their wire dtype, and decoded
-            again when they are needed.
+        merges_from_payloads: Whether a worker adds quantized values to its model straight from the messages.
         spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files.
         avoids_snapshots: Whether the server tolerates more lag before it marks a straggler or resends the model.
         compiles_codecs: Whether processes load the compiled codecs, which takes time and memory.
@@ -74,8 +69,6 @@ class MemoryPolicy:
     keeps_unconfirmed_sum: bool
     residual_on_disk: bool
     merges_from_payloads: bool
-    stages_in_bfloat16: bool
-    keeps_contributions_encoded: bool
     spills_to_disk: bool
     avoids_snapshots: bool
     compiles_codecs: bool
@@ -102,8 +95,6 @@ class MemoryPolicy:
             keeps_unconfirmed_sum=not large,
             residual_on_disk=large,
             merges_from_payloads=large,
-            stages_in_bfloat16=very_large,
-            keeps_contributions_encoded=very_large,
             spills_to_disk=very_large,
             avoids_snapshots=very_large,
             compiles_codecs=num_parameters >= limits.compiled_codec_model_size,
@@ -116,7 +107,6 @@ class MemoryPolicy:
             "rounds select contiguous ranges by default": self.selects_ranges,
             "workers cannot resend progress from an abandoned term": not self.keeps_unconfirmed_sum,
             "the error-feedback residual is kept in a file": self.residual_on_disk,
-            "workers stage updates in bfloat16": self.stages_in_bfloat16,
             "workers spill backlogs to disk": self.spills_to_disk,
         }
         active = [text for text, applies in consequences.items() if applies]

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode_view, value_count
+from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode, value_count
 from loscar_core.compression.index_coding import decode_indices, encode_indices
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
@@ -67,7 +67,7 @@ def encode_sparse_chunks(
     for offset, count in chunk_ranges(sent_values, int(message_bytes / (wire_dtype.itemsize + index_bytes))):
         positions = slice(offset, offset + count)
         coded = encode_indices(indices[positions] - base, bucket.stop - base)
-        yield SparseChunk(offset, count, base, total, encode_view(values[positions], wire_dtype), coded)
+        yield SparseChunk(offset, count, base, total, encode(values[positions], wire_dtype), coded)
         base = int(indices[offset + count - 1]) + 1
 
 
@@ -76,13 +76,13 @@ class SparseBucket:
 
     Args:
         total: Number of values that the sender announced.
-        max_magnitude: Largest accepted magnitude of a value, or None for no limit.
+        max_magnitude: Largest accepted magnitude of a value.
 
     Raises:
         MalformedMessageError: If `total` exceeds the number of coordinates in the bucket.
     """
 
-    def __init__(self, bucket: Bucket, wire_dtype: WireDtype, total: int, max_magnitude: float | None = None) -> None:
+    def __init__(self, bucket: Bucket, wire_dtype: WireDtype, total: int, max_magnitude: float = math.inf) -> None:
         if not 0 <= total <= bucket.size:
             raise MalformedMessageError(f"bucket {bucket.index}: {total} values of {bucket.size} coordinates")
         self.total = total

@@ -164,7 +164,9 @@ class IncomingSnapshot(BlockReceiver):
                 )
             coordinates = slice_indexer(committed.indexer, positions)
             self._copy_on_write(*coordinate_span(coordinates))
-            self.parameters[coordinates] += committed.delta[positions]
+            values = self.parameters[coordinates]
+            committed.aggregate.add_to(values, start=positions.start)
+            self.parameters[coordinates] = values  # They are a copy unless the coordinates are a range.
         if (buffers := committed.updated_buffers(self.buffers)) is not None:
             self.buffers[:] = buffers
         self.position = entry.position

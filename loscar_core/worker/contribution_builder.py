@@ -11,11 +11,9 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_buffers import MAX_MAGNITUDE, diff_buffers
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.selection.selectors import indexer_size
 from loscar_core.units import ceil_div
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.current_round import WorkerRound
-from loscar_core.worker.effects import BFloat16Bits
 from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.replica import WorkerReplica
 from loscar_core.worker.run_steps import RunSteps, to_run_steps
@@ -50,7 +48,7 @@ class ContributionBuilder:
         self,
         open_round: WorkerRound,
         replica: WorkerReplica,
-        values: Floats | BFloat16Bits | None,
+        values: Floats | None,
         buffers: Floats,
         *,
         term: int,
@@ -69,9 +67,12 @@ class ContributionBuilder:
         run_steps = to_run_steps(sent_steps, self.run_steps.offset)
         if 0 < sent_steps <= len(self.script_steps):
             run_steps = self.script_steps[sent_steps - 1]
+        if values is not None:
+            indexer = open_round.candidate_indexer
+            self.rounder.subtract_rounded(indexer, replica.gather(indexer), values)
         try:
             record = open_round.contribute(
-                self._progress(open_round, replica, values),
+                values,
                 _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers),
                 term=term,
                 local_steps=local_steps,
@@ -105,18 +106,6 @@ class ContributionBuilder:
         finite = np.where(np.abs(replica_buffers) <= MAX_MAGNITUDE, replica_buffers, np.float32(0))
         is_rounded = (buffers == self._buffer_rounder.rounded(None, finite)) & (finite == replica_buffers)
         return np.where(is_rounded, replica_buffers, buffers)
-
-    def _progress(
-        self, open_round: WorkerRound, replica: WorkerReplica, values: Floats | BFloat16Bits | None
-    ) -> Floats | BFloat16Bits:
-        """Return the local model minus the global model at the round's coordinates, reusing the memory of `values`."""
-        indexer = open_round.candidate_indexer
-        if values is None:  # Zeros in bfloat16, as a view that takes no memory.
-            return np.broadcast_to(np.uint16(0), indexer_size(indexer))
-        if values.dtype == np.uint16:
-            return values  # The replica was already subtracted while the values were copied.
-        replica_values = replica.gather(open_round.plan, indexer, 0, values.size)
-        return self.rounder.subtract_rounded(indexer, replica_values, values.view(np.float32))
 
 
 def _buffer_changes(plan: RoundPlan, buffers: Floats, replica_buffers: Floats) -> Floats | None:

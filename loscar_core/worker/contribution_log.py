@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import value_count
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.inclusion_table import InclusionEntry
@@ -26,7 +26,6 @@ from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.term_history import TERM_CONFIRMATION_S, TermHistory
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
-from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
 
 
 @dataclass(slots=True)
@@ -36,9 +35,8 @@ class ContributionRecord:
     Attributes:
         plan: Plan of the round that it was made for.
         indexer: Its K coordinates, as int64 indices or a slice.
-        cached_values: Its values as the server decodes them, K float32; None if only the messages are kept.
         buckets: The round's buckets, as ranges of positions in `indexer`.
-        messages: The encoded messages, kept for resending.
+        messages: The encoded messages. They are the only copy of its values.
         subtracted_mask: Bit mask of the buckets that have been subtracted from the worker's unsent local changes.
         decided: Whether the round is known to be committed, with or without this contribution.
         terms: Terms of the servers that it was sent to. No other server can have included it.
@@ -50,7 +48,6 @@ class ContributionRecord:
 
     plan: RoundPlan
     indexer: Indexer
-    cached_values: Floats | None
     buckets: tuple[Bucket, ...]
     messages: tuple[Contribution, ...]
     subtracted_mask: int = 0
@@ -73,9 +70,7 @@ class ContributionRecord:
     @property
     def sent(self) -> Floats:
         """The contribution's values as the server decodes them, K float32."""
-        if self.cached_values is not None:
-            return self.cached_values
-        return self.encoded_values().decode_into(ArrayPool().allocate(indexer_size(self.indexer)))
+        return self.encoded_values().decode()
 
     def resend(self, term: int) -> tuple[Contribution, ...]:
         """Return the same messages for the server of `term`, and record that this server may have them."""
@@ -85,13 +80,13 @@ class ContributionRecord:
 
     def encoded_values(self, mask: int = -1) -> EncodedVector:
         """Return the sent values in their wire dtype, with 0 outside the buckets whose bit is set in `mask`."""
-        vector = EncodedVector(self.plan.wire_dtype)
+        vector = EncodedVector(self.plan.wire_dtype, indexer_size(self.indexer))
         for message in self.messages:
             bucket = self.buckets[message.bucket]
             if message.values and not bucket.is_buffer and mask >> bucket.index & 1:
                 start = bucket.start + message.offset
                 count = value_count(vector.dtype, len(message.values), bucket.stop - start)
-                vector.insert(EncodedChunk(start, start + count, message.values))
+                vector.insert(start, count, message.values)
         return vector
 
     def buckets_in_mask(self, mask: int) -> list[Bucket]:
@@ -100,16 +95,7 @@ class ContributionRecord:
 
     def values_of_buckets(self, mask: int) -> Floats | None:
         """Return the sent values with 0 outside the buckets in `mask`, or None if it selects no parameters."""
-        selected = self.buckets_in_mask(mask)
-        if not selected:
-            return None
-        sent = self.sent
-        if len(selected) == sum(not bucket.is_buffer for bucket in self.buckets):
-            return sent
-        masked = np.zeros_like(sent)
-        for bucket in selected:
-            masked[bucket.start : bucket.stop] = sent[bucket.start : bucket.stop]
-        return masked
+        return self.encoded_values(mask).decode() if self.buckets_in_mask(mask) else None
 
 
 class Correction(NamedTuple):

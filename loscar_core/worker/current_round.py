@@ -4,51 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import cached_property, lru_cache
 
 import numpy as np
 
-from loscar_core.array_pool import ArrayPool
-from loscar_core.compression.bfloat16 import bfloat16_to_float32
 from loscar_core.compression.dtypes import (
     WireDtype,
-    decode,
-    decode_into,
-    encode_view,
+    encode,
     require_finite,
     validate_payload,
     value_count,
 )
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.model_buffers import from_bytes, to_bytes
-from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.topk_chunks import SparseBucket, encode_sparse_chunks
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indexer, as_indices, indexer_size
 from loscar_core.selection.topk import top_k
 from loscar_core.worker.contribution_log import ContributionRecord
-from loscar_core.worker.effects import BFloat16Bits, RoundOpened
-from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
+from loscar_core.worker.effects import RoundOpened
 
 NEGLIGIBLE_MAGNITUDE = 1e-12
 """Progress below this magnitude counts as sent, because a low-precision wire dtype never sends a change exactly."""
-
-
-MAX_CACHED_PAYLOAD_BYTES = 1 << 16
-"""Maximum size of an aggregate chunk that is decoded only once for all workers in a process."""
-
-_cached_decode = lru_cache(maxsize=4)(decode)
-
-
-def _to_float32(values: Floats | BFloat16Bits, out: Floats | None = None) -> Floats:
-    """Return `values` as float32. Values in bfloat16 are converted into a new array, or into the start of `out`."""
-    if values.dtype == np.float32:
-        return values.view(np.float32)
-    return bfloat16_to_float32(values.view(np.uint16), out)
 
 
 class WorkerRound:
@@ -60,8 +41,7 @@ class WorkerRound:
         checksum: Checksum of the selection, with which the server verifies that it has derived the same one.
         buckets: The ranges of values that are averaged separately, parameters first and buffers last.
         parameter_buckets: The buckets that hold parameters.
-        encoded_delta: The aggregate as it has arrived, so that it is added to the global model without a decoded copy.
-            None unless the model is large, the coordinates are contiguous, and a value has at most 8 bits.
+        aggregate: The parameters' aggregate at the coordinates `indexer`, as far as it has arrived.
         included: For each bucket, a bitmap of the workers that its aggregate includes.
         filled: For each bucket, the number of aggregate values that have arrived. For the parameters of a top-k round,
             it stays 0 until the bucket is complete.
@@ -74,7 +54,6 @@ class WorkerRound:
         num_parameters: int,
         buffer_size: int,
         sizes: TransferSizes = TransferSizes(),
-        array_pool: ArrayPool | None = None,
     ) -> None:
         self.plan = plan
         self.announcement: RoundOpened | None = None
@@ -82,22 +61,11 @@ class WorkerRound:
         self.checksum = plan.checksum(seed, num_parameters, sizes)
         self.buckets = plan.buckets(seed, num_parameters, buffer_size, sizes)
         self.parameter_buckets = [bucket for bucket in self.buckets if not bucket.is_buffer]
-        self._array_pool = array_pool or ArrayPool()
-        policy = MemoryPolicy.for_model(num_parameters, sizes)
-        is_range = isinstance(self.candidate_indexer, slice) and not plan.is_top_k
-        stays_encoded = policy.merges_from_payloads and is_range and plan.wire_dtype.itemsize <= 1
-        self.encoded_delta = EncodedVector(plan.wire_dtype) if stays_encoded else None
-        self._caches_values = self.encoded_delta is None and not policy.keeps_contributions_encoded
+        self.aggregate = EncodedVector(plan.wire_dtype, indexer_size(self.candidate_indexer))
         self._new_buffers: dict[int, Floats] = {}  # New values of the changed buffer buckets, by bucket index.
         self._skipped_buckets: list[Bucket] = []
         self.included = [b""] * len(self.buckets)
         self.filled = [0] * len(self.buckets)
-
-    @cached_property
-    def delta(self) -> Floats:
-        """The round's averaged update at the coordinates `indexer`, float32; valid once `is_complete`."""
-        delta = self._array_pool.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
-        return delta if self.encoded_delta is None else self.encoded_delta.decode_into(delta)
 
     def request_capture(self, *, contributed: bool, pause_s: float) -> RoundOpened:
         """Return a request that the training thread copy its model for this round. Earlier requests become invalid."""
@@ -108,7 +76,7 @@ class WorkerRound:
 
     def contribute(
         self,
-        delta: Floats | BFloat16Bits,
+        delta: Floats | None,
         buffers: Floats | None,
         *,
         term: int = 0,
@@ -124,14 +92,19 @@ class WorkerRound:
         """Encode this worker's contribution and return its record. The counts become fields of its first message.
 
         Args:
-            delta: Local minus global model at `candidate_indexer`. A float32 array may be kept and overwritten.
+            delta: Local minus global model at `candidate_indexer`, which the messages may share; None for no progress.
             buffers: Changed buffer values from `diff_buffers`, or None to send none.
 
         Raises:
             NonFiniteError: If `delta` contains NaN or infinity.
         """
         template = Contribution(term, self.plan.round, 0, 0, b"", self.checksum)
-        record = self._encode(delta, template, message_bytes)
+        try:
+            record = self._encode(delta, template, message_bytes)
+        except NonFiniteError:  # Describe the entire update in the error, and not only one message.
+            assert delta is not None
+            require_finite(delta, "the model's progress")
+            raise
         messages = list(record.messages)
         for bucket in self.buckets:
             if not bucket.is_buffer:
@@ -157,46 +130,19 @@ class WorkerRound:
         record.terms = {term}
         return record
 
-    def _encode(self, delta: Floats | BFloat16Bits, template: Contribution, message_bytes: int) -> ContributionRecord:
+    def _encode(self, delta: Floats | None, template: Contribution, message_bytes: int) -> ContributionRecord:
         """Encode the parameter changes `delta` as messages of about `message_bytes`, with the header of `template`."""
         dtype = self.plan.wire_dtype
         messages: list[Contribution] = []
-        cache_values = self._caches_values and delta.dtype == np.float32
-        # The page faults of a new array for each chunk would cost more than encoding it. The pool has this size free.
-        scratch = self._array_pool.allocate(0 if delta.dtype == np.float32 else delta.size)
         for bucket in self.parameter_buckets:
             # The first value usually shows that a bucket has progress, which saves a pass over all of it.
-            if not (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
+            if delta is None or not (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
                 messages.append(replace(template, bucket=bucket.index))
                 continue
-            chunks = []
-            has_progress = False
             for offset, length in chunk_ranges(bucket, int(message_bytes / dtype.itemsize)):
-                start = bucket.start + offset
-                # A float32 payload is a view of the values. Other dtypes reuse the part that is in the cache.
-                values = _to_float32(
-                    delta[start : start + length], scratch[start:] if dtype is WireDtype.FLOAT32 else scratch
-                )
-                try:
-                    payload = encode_view(values, dtype)
-                except NonFiniteError:  # Describe the entire update in the error, and not only this chunk.
-                    require_finite(_to_float32(delta), "the model's progress")
-                    raise
-                if dtype is not WireDtype.FLOAT32 and cache_values:
-                    decode_into(payload, dtype, values)
-                has_progress = has_progress or bool(values[0] or values.any())
-                chunks.append(
-                    Contribution(template.term, template.round, bucket.index, offset, payload, template.checksum)
-                )
-            # A bucket without progress is sent as one empty message.
-            messages += chunks if has_progress else [replace(template, bucket=bucket.index)]
-        return ContributionRecord(
-            self.plan,
-            self.candidate_indexer,
-            _to_float32(delta) if cache_values else None,
-            self.buckets,
-            tuple(messages),
-        )
+                payload = encode(delta[bucket.start + offset :][:length], dtype)
+                messages.append(replace(template, bucket=bucket.index, offset=offset, values=payload))
+        return ContributionRecord(self.plan, self.candidate_indexer, self.buckets, tuple(messages))
 
     def restore_record(self, messages: Sequence[Contribution]) -> ContributionRecord:
         """Rebuild the record of a saved contribution by decoding its messages.
@@ -221,7 +167,7 @@ class WorkerRound:
             self.add_chunk(chunk)
         if not self.is_complete:
             raise MalformedMessageError(f"the saved contribution to round {self.plan.round} is incomplete")
-        return ContributionRecord(self.plan, self.indexer, self.delta, self._buckets_for(self.indexer), tuple(messages))
+        return ContributionRecord(self.plan, self.indexer, self._buckets_for(self.indexer), tuple(messages))
 
     def _try_fill_zeros(self, message: Contribution | AggregateChunk) -> bool:
         """Fill the bucket that an empty message stands for with zeros. Return False if it must not be empty."""
@@ -230,8 +176,6 @@ class WorkerRound:
         bucket = self.buckets[message.bucket]
         if bucket.is_buffer or message.offset or self.filled[bucket.index]:
             return False
-        if self.encoded_delta is None:
-            self.delta[bucket.start : bucket.stop] = 0
         self.filled[bucket.index] = bucket.size
         return True
 
@@ -310,16 +254,9 @@ class WorkerRound:
         elif bucket.is_buffer:
             new_values = self._new_buffers.setdefault(bucket.index, np.empty(bucket.size, np.float32))
             new_values[filled : filled + count] = from_bytes(chunk.values)
-        elif self.encoded_delta is not None:
-            validate_payload(chunk.values, dtype, count)
-            self.encoded_delta.insert(EncodedChunk(bucket.start + filled, bucket.start + filled + count, chunk.values))
         else:
-            start = bucket.start + filled
-            target = self.delta[start : start + count]
-            if isinstance(chunk.values, bytes) and len(chunk.values) <= MAX_CACHED_PAYLOAD_BYTES:
-                target[:] = _cached_decode(chunk.values, dtype, count)
-            else:
-                decode_into(chunk.values, dtype, target)
+            validate_payload(chunk.values, dtype, count)
+            self.aggregate.insert(bucket.start + filled, count, chunk.values)
         if filled == 0:
             self.included[bucket.index] = chunk.included
         self.filled[bucket.index] = filled + count
@@ -333,12 +270,12 @@ class WorkerRound:
             after[self.buckets[index].start : self.buckets[index].stop] = values
         return after
 
-    def included_values(self, record: ContributionRecord, mask: int) -> Floats | None:
-        """Return the float32 values of `record` at `indexer`, with 0 outside the buckets whose bit is set in `mask`.
+    def included_values(self, record: ContributionRecord, mask: int) -> EncodedVector | None:
+        """Return the values of `record` at `indexer`, with 0 outside the buckets whose bit is set in `mask`.
 
         The result is None if `mask` selects no parameters.
         """
-        return record.values_of_buckets(mask)
+        return record.encoded_values(mask) if record.buckets_in_mask(mask) else None
 
 
 class TopKWorkerRound(WorkerRound):
@@ -351,19 +288,14 @@ class TopKWorkerRound(WorkerRound):
         num_parameters: int,
         buffer_size: int,
         sizes: TransferSizes = TransferSizes(),
-        array_pool: ArrayPool | None = None,
     ) -> None:
-        super().__init__(plan, seed, num_parameters, buffer_size, sizes, array_pool)
+        super().__init__(plan, seed, num_parameters, buffer_size, sizes)
         self._sparse_buckets: dict[int, SparseBucket] = {}
         self._union_indices: Indexer | None = None
 
-    def _encode(self, delta: Floats | BFloat16Bits, template: Contribution, message_bytes: int) -> ContributionRecord:
-        delta = _to_float32(delta)
-        try:
-            chosen = top_k(delta, self.plan.count)
-        except NonFiniteError:
-            require_finite(delta, "the model's progress")
-            raise
+    def _encode(self, delta: Floats | None, template: Contribution, message_bytes: int) -> ContributionRecord:
+        delta = np.zeros(indexer_size(self.candidate_indexer), np.float32) if delta is None else delta
+        chosen = top_k(delta, self.plan.count)
         dtype = self.plan.wire_dtype
         values = delta[chosen]
         has_zero = not np.abs(values).min() > 0
@@ -373,9 +305,6 @@ class TopKWorkerRound(WorkerRound):
             local_bucket = local_buckets[bucket.index]
             positions = slice(local_bucket.start, local_bucket.stop)
             for chunk in encode_sparse_chunks(bucket, chosen[positions], values[positions], dtype, message_bytes):
-                if dtype is not WireDtype.FLOAT32:
-                    start = local_bucket.start + chunk.offset
-                    decode_into(chunk.values, dtype, values[start : start + chunk.count])
                 message = replace(
                     template,
                     bucket=bucket.index,
@@ -386,7 +315,7 @@ class TopKWorkerRound(WorkerRound):
                     total=chunk.total,
                 )
                 messages.append(message)
-        record = ContributionRecord(self.plan, chosen, values, local_buckets, tuple(messages))
+        record = ContributionRecord(self.plan, chosen, local_buckets, tuple(messages))
         record.sent_all_progress = has_zero or not np.abs(values).max() > NEGLIGIBLE_MAGNITUDE
         return record
 
@@ -409,7 +338,7 @@ class TopKWorkerRound(WorkerRound):
         if self._union_indices is None and super().is_complete:
             decoded = [self._sparse_buckets[bucket.index].concatenate() for bucket in self.parameter_buckets]
             self._union_indices = np.concatenate([indices for indices, _ in decoded])
-            self.delta = np.concatenate([values for _, values in decoded])
+            self.aggregate = EncodedVector.from_float32(np.concatenate([values for _, values in decoded]))
             self._sparse_buckets.clear()
         return self._union_indices is not None
 
@@ -427,7 +356,7 @@ class TopKWorkerRound(WorkerRound):
         if sparse_bucket.is_complete:
             self.filled[bucket.index] = bucket.size
 
-    def included_values(self, record: ContributionRecord, mask: int) -> Floats | None:
+    def included_values(self, record: ContributionRecord, mask: int) -> EncodedVector | None:
         """Spread the included values of `record` over the union of all workers' coordinates.
 
         Raises:
@@ -437,7 +366,7 @@ class TopKWorkerRound(WorkerRound):
         if not included:
             return None
         union_indices = self.indexer
-        sent_indices = record.indices
+        sent_indices, sent_values = record.indices, record.sent
         assert isinstance(union_indices, np.ndarray)
         sent = np.zeros(union_indices.size, np.float32)
         for bucket in included:
@@ -449,8 +378,8 @@ class TopKWorkerRound(WorkerRound):
                 raise MalformedMessageError(
                     f"bucket {bucket.index} is marked as including this worker's contribution, but lacks its indices"
                 )
-            sent[positions] = record.sent[bucket.start : bucket.stop]
-        return sent
+            sent[positions] = sent_values[bucket.start : bucket.stop]
+        return EncodedVector.from_float32(sent)
 
 
 def make_worker_round(
@@ -459,7 +388,6 @@ def make_worker_round(
     num_parameters: int,
     buffer_size: int,
     sizes: TransferSizes = TransferSizes(),
-    array_pool: ArrayPool | None = None,
 ) -> WorkerRound:
     cls = TopKWorkerRound if plan.is_top_k else WorkerRound
-    return cls(plan, seed, num_parameters, buffer_size, sizes, array_pool)
+    return cls(plan, seed, num_parameters, buffer_size, sizes)

@@ -7,19 +7,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import numpy as np
-from numpy.typing import NDArray
-
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.data.micro_batches import MicroBatchAssignment
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
-from loscar_core.worker.encoded_vector import EncodedVector
-
-BFloat16Bits = NDArray[np.uint16]
-"""Values of dtype bfloat16, stored as the upper 16 bits of their float32 representation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,34 +69,29 @@ class AggregateUpdate:
 
     Attributes:
         plan: Plan of the round.
-        indices: Coordinates of the round, as K ascending int64 indices or a slice; None for all coordinates.
-        replica: Global model at `indices` before the round, K float32, read-only. They are not rounded to the model's
-            precision, so that the merge can round them block by block without a second copy.
-        new_replica: Global model at `indices` after the round, K float32, rounded to the model's precision. If
-            `encoded_delta` is set, this is a read-only view of the global model, which is valid until the next message.
-        sent: This worker's contribution as far as the aggregate includes it, K float32, read-only; None if the
+        indices: Coordinates of the round, as K ascending int64 indices or a slice.
+        replica: Global model at `indices` before the round, K float32, which the receiver may overwrite.
+        new_replica: Global model at `indices` after the round, K float32, read-only. It may be a view of the global
+            model, which is valid until the next message.
+        aggregate: The K values that the round added to the global model.
+        sent: This worker's contribution at `indices`, with 0 where the aggregate does not include it; None if the
             aggregate includes none of it.
         buffers: New values of the model's buffers, float32; None if the round did not change them.
         contributed: Whether this worker contributed to the round, even if the aggregate does not include it.
         fully_included: Whether the aggregate includes all of this worker's contribution.
         covered_indexer: In a top-k round with `fully_included`, the coordinates whose local changes were sent.
-        encoded_sent: The values of `sent` in their wire dtype, if the worker keeps no decoded copy. `sent` is then
-            empty.
-        encoded_delta: The aggregate in its wire dtype, if `new_replica` is exactly `replica` plus these values and a
-            merge may use them in place of both; otherwise None.
     """
 
     plan: RoundPlan
-    indices: Indexer | None
+    indices: Indexer
     replica: Floats
     new_replica: Floats
-    sent: Floats | None
+    aggregate: EncodedVector
+    sent: EncodedVector | None
     buffers: Floats | None
     contributed: bool
     fully_included: bool
     covered_indexer: Indexer | None = None
-    encoded_sent: EncodedVector | None = None
-    encoded_delta: EncodedVector | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from loscar_core.compression.dtypes import WireDtype, decode_into, encode
+from loscar_core.compression.codecs import round_to_half_precision
 from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within, slice_indexer
 from loscar_core.protocol.model_layout import TensorSpec, tensor_offsets
 from loscar_core.selection.selectors import Indexer
@@ -19,7 +19,7 @@ ROUNDING_BLOCK_SIZE = 1 << 17
 class _LowPrecisionRange(NamedTuple):
     start: int
     end: int
-    dtype: WireDtype
+    dtype: str
 
 
 class LowPrecisionRounder:
@@ -30,11 +30,10 @@ class LowPrecisionRounder:
         for spec, start in zip(specs, tensor_offsets(specs), strict=False):
             if spec.dtype not in ("bfloat16", "float16"):
                 continue
-            dtype = WireDtype(spec.dtype)
             end = start + spec.size
-            if self._ranges and self._ranges[-1].end == start and self._ranges[-1].dtype is dtype:
+            if self._ranges and self._ranges[-1].end == start and self._ranges[-1].dtype == spec.dtype:
                 start = self._ranges.pop().start
-            self._ranges.append(_LowPrecisionRange(start, end, dtype))
+            self._ranges.append(_LowPrecisionRange(start, end, spec.dtype))
 
     @property
     def is_needed(self) -> bool:
@@ -53,7 +52,7 @@ class LowPrecisionRounder:
             ]
             for offset in range(0, selected.size, ROUNDING_BLOCK_SIZE):
                 block = selected[offset : offset + ROUNDING_BLOCK_SIZE]
-                decode_into(encode(block, dtype), dtype, block)
+                block[:] = round_to_half_precision(block, dtype)
         return values
 
     def subtract_rounded(self, indexer: Indexer, replica: Floats, values: Floats) -> Floats:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.protocol.global_model_replica import Floats, read_only_view, selection_offsets_within
+from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
@@ -79,7 +79,7 @@ def reconcile(
         if (sent := record.values_of_buckets(subtract)) is not None:
             updates.append(CorrectionUpdate(record.indexer, -sent))
         if (sent := record.values_of_buckets(add_back)) is not None:
-            updates.append(CorrectionUpdate(record.indexer, read_only_view(sent)))
+            updates.append(CorrectionUpdate(record.indexer, sent))
     regained = [
         CorrectionUpdate(None, values)
         for values in contribution_log.pop_sums_of_discarded_terms(known_entry, replica.term_history)
@@ -156,7 +156,7 @@ def _uncovered_values(
     plans = replica.history.plans_since(record.async_applied, residual_lost_round)
     if plans is None:
         return None
-    values: Floats = record.sent.copy()
+    values = record.sent
     for plan in plans:
         covered = plan.indexer(seed, replica.vector.size)
         if isinstance(covered, slice):

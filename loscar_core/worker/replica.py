@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
@@ -28,7 +27,6 @@ from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.current_round import WorkerRound
-from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 
 CHECKSUM_BLOCK_SIZE = 1 << 20
@@ -67,27 +65,6 @@ class PreviousValues(NamedTuple):
     indexer: Indexer
     values: Floats
     buffers: Floats
-
-
-class ReplicaReader:
-    """Reads a range of the replica's values in any thread, without access to the engine or to any other state.
-
-    A copy of the range would take the memory that bfloat16 differences are meant to save. The reader therefore shares
-    `vector`, which an initialized worker only changes in place. No lock is needed: every change of the range causes an
-    update of the model, and the I/O thread never sends values that lack such an update.
-    """
-
-    def __init__(self, vector: Floats, coordinates: slice, rounder: LowPrecisionRounder) -> None:
-        self._vector = weakref.ref(vector)  # Unused readers must not keep the model in memory after the run.
-        self._coordinates = coordinates
-        self._rounder = rounder
-
-    def __call__(self, positions: slice) -> Floats:
-        """Return the values at `positions` of the range, rounded to the model's precision. They may be a view."""
-        vector = self._vector()
-        assert vector is not None, "the replica was freed"
-        coordinates = slice_indexer(self._coordinates, positions)
-        return self._rounder.rounded(coordinates, vector[coordinates])
 
 
 @dataclass
@@ -183,35 +160,23 @@ class WorkerReplica(GlobalModelReplica):
     ) -> tuple[Floats, Floats] | None:
         """Add a round's averaged update to this replica, if the result has the server's checksum.
 
-        The round's `delta` is overwritten.
-
         Returns:
             The values at the round's K coordinates before and after the round, float32. None if the digest differs from
-            the server's; the values then stay unchanged and the status becomes RESYNCING. If the round has an
-            `encoded_delta`, the values after it are a view of `vector`.
+            the server's; the values then stay unchanged and the status becomes RESYNCING. If the coordinates are a
+            range, the values after the round are a view of `vector`.
 
         Raises:
             ReplicaDivergedError: If the digest differs again in the first round after a resync.
         """
         plan = open_round.plan
         indexer = open_round.indexer
-        encoded = open_round.encoded_delta
-        if encoded is None:
-            after = open_round.delta
-            before = self.gather(plan, indexer, 0, after.size)
-            np.add(before, after, out=after)
-        else:
-            after = self.vector[indexer]
-            before = array_pool.allocate(after.size)
-            for bucket in open_round.parameter_buckets:  # The second pass finds a bucket in the cache.
-                block = after[bucket.start : bucket.stop]
-                before[bucket.start : bucket.stop] = block
-                encoded.add_to(block, bucket.start)
+        after = self.gather(indexer)
+        before = array_pool.copy(after)
+        open_round.aggregate.add_to(after)
         buffers = open_round.updated_buffers(self.buffers)
         digest = self.next_digest(plan, indexer, after, buffers)
         if digest != commit.digest:
-            if encoded is not None:  # `after` is a view of the replica, to which the aggregate was already added.
-                after[:] = before
+            after[:] = before  # It may be a view of the replica.
             if self.status is ReplicaStatus.UNVERIFIED:
                 raise ReplicaDivergedError(
                     f"the worker's copy of the global model differs again in round {commit.round}: "
@@ -220,9 +185,6 @@ class WorkerReplica(GlobalModelReplica):
             self.status = ReplicaStatus.RESYNCING
             return None
         self.status = ReplicaStatus.IN_SYNC
-        self.previous_values = None  # Release the old array first, so that the pool can reuse it.
-        if isinstance(indexer, slice) and encoded is None:  # `before` is a view of values that will be overwritten.
-            before = array_pool.copy(before)
         self.previous_values = (
             None if plan.selection is SelectionKind.ALL else PreviousValues(indexer, before, self.buffers)
         )

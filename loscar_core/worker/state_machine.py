@@ -62,7 +62,6 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_asyn
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.contribution_builder import ContributionBuilder
@@ -70,7 +69,6 @@ from loscar_core.worker.contribution_log import ContributionLog, ContributionRec
 from loscar_core.worker.current_round import WorkerRound, make_worker_round
 from loscar_core.worker.effects import (
     AggregateUpdate,
-    BFloat16Bits,
     CatchUpUpdate,
     ContributionsResolved,
     GoodbyeReceived,
@@ -91,7 +89,7 @@ from loscar_core.worker.reconcile_contributions import (
     last_included_contribution,
     reconcile,
 )
-from loscar_core.worker.replica import ReplicaReader, ReplicaStatus, UnreadParameters, WorkerReplica
+from loscar_core.worker.replica import ReplicaStatus, UnreadParameters, WorkerReplica
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.run_state import JoinedRun, RunProgress
 
@@ -373,8 +371,6 @@ class WorkerStateMachine:
             effects.append(SendMessage(self.run.stop_request))
         if self.contribution_log.on_round_opened(plan):  # A recovery changed the plan; the progress is sent later.
             effects.append(ContributionsResolved(plan.round))
-        if plan.kind.ends_training:
-            self.array_pool.clear_bfloat16()  # Final rounds copy the model in float32.
         if plan.kind is not RoundKind.END:
             self.open_round = self._make_round(plan)
         if snapshot is None:
@@ -385,7 +381,7 @@ class WorkerStateMachine:
         size, seed = self.replica.vector.size, self.run.require_config().seed
         if not 0 < plan.count <= size:
             raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
-        return make_worker_round(plan, seed, size, self.replica.buffers.size, self.sizes, self.array_pool)
+        return make_worker_round(plan, seed, size, self.replica.buffers.size, self.sizes)
 
     def _enter_round(self) -> list[WorkerEffect]:
         """Take part in the open round, or end the run, now that the worker has the previous round's global model."""
@@ -415,26 +411,10 @@ class WorkerStateMachine:
             return [RunEnded(self.replica.vector, self.replica.buffers)]
         return [RunEnded(None, None)]
 
-    def replica_reader(self, plan: RoundPlan) -> ReplicaReader | None:
-        """Return a reader of the global model at the round's coordinates, to store values as bfloat16 differences.
-
-        Returns:
-            The reader, or None if the local values must be stored as float32: if the model is not very large, if
-                the round's coordinates are not contiguous, or if the round ends training, since no later round would
-                send the rounding error.
-        """
-        config = self.run.config
-        if config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
-            return None
-        indexer = plan.indexer(config.seed, self.replica.vector.size)
-        if not isinstance(indexer, slice):
-            return None
-        return ReplicaReader(self.replica.vector, indexer, self.builder.rounder)
-
     def make_contribution(
         self,
         opened: RoundOpened,
-        values: Floats | BFloat16Bits | None,
+        values: Floats | None,
         buffers: Floats,
         local_steps: int,
         overlap_steps: int,
@@ -446,8 +426,7 @@ class WorkerStateMachine:
         Args:
             opened: The request for the values, as returned by `on_message`.
             values: The local model at the round's coordinates, float32, read after all earlier updates of these
-                coordinates were merged. The engine keeps and overwrites the array. Alternatively, the local model minus
-                the global model as bfloat16 (see `replica_reader`), or None if there is no progress to send.
+                coordinates were merged. The engine keeps and overwrites the array. None sends no progress.
             buffers: The model's buffers, flat float32.
             local_steps: Steps from the previous merge to this capture (N).
             overlap_steps: Steps from the previous capture to the previous merge (Q).
@@ -520,18 +499,10 @@ class WorkerStateMachine:
         record = self.contribution_log.in_flight_record(plan.round)
         mask = replica.mask_of_own_included_buckets(open_round.included)
         all_included = mask == (1 << len(open_round.buckets)) - 1
-        encoded_delta = open_round.encoded_delta
-        encoded_sent = None
-        sent: Floats | None = None
+        sent = None if record is None else open_round.included_values(record, mask)
         covered_indexer = None
-        if record is not None:
-            if record.cached_values is not None and encoded_delta is None:
-                sent = open_round.included_values(record, mask)
-            elif record.buckets_in_mask(mask):
-                encoded_sent = record.encoded_values(mask)
-                sent = np.empty(0, np.float32)
-            if all_included and plan.is_top_k:
-                covered_indexer = slice(0, replica.vector.size) if record.sent_all_progress else record.indexer
+        if record is not None and all_included and plan.is_top_k:
+            covered_indexer = slice(0, replica.vector.size) if record.sent_all_progress else record.indexer
 
         old_buffers = replica.buffers
         change = replica.apply_round(self.progress.term, open_round, commit, self.array_pool)
@@ -540,30 +511,24 @@ class WorkerStateMachine:
             return [SendMessage(ResyncRequest(commit.round))]
         self._log_outcome(open_round, commit, record, mask)
 
-        indices = None if plan.selection is SelectionKind.ALL else open_round.indexer
         before, after = change
-        if encoded_delta is not None and self.builder.rounder.is_needed:
-            encoded_delta = None
-            after = self.array_pool.copy(after)
-        self.builder.rounder.round_in_place(indices, after)
         update = AggregateUpdate(
             plan=plan,
-            indices=indices,
-            replica=read_only_view(before),
-            new_replica=after if encoded_delta is None else read_only_view(after),
-            sent=None if sent is None else read_only_view(sent),
+            indices=open_round.indexer,
+            replica=before,
+            new_replica=read_only_view(after),
+            aggregate=open_round.aggregate,
+            sent=sent,
             buffers=None if replica.buffers is old_buffers else replica.buffers,
             contributed=record is not None,
             fully_included=all_included and record is not None,
             covered_indexer=covered_indexer,
-            encoded_sent=encoded_sent,
-            encoded_delta=encoded_delta,
         )
         effects: list[WorkerEffect] = [update]
         if self.membership.predecessor_may_be_active:
             self.membership.predecessor_may_be_active = False
             if record is None and mask:  # The previous process has sent the progress that the checkpoint contains.
-                effects.append(ResetUpdate(indices, after.copy()))  # The merge overwrites `after`.
+                effects.append(ResetUpdate(open_round.indexer, after.copy()))
         if not all_included:
             effects += self._send_ready()  # The server may have stopped waiting for this worker.
         return effects

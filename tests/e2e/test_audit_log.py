@@ -13,6 +13,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from loscar.tasks.models import mlp
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.contribution_log import ContributionRecord
@@ -80,7 +81,8 @@ def audited(tmp_path: Path) -> AuditedModel:
 
 def test_only_steps_count_as_progress(audited: AuditedModel) -> None:
     audited.step(0.5)
-    average = AggregateUpdate(plan(1, SelectionKind.SWEEP), None, EMPTY, EMPTY, None, None, True, True)
+    nothing = EncodedVector.from_float32(EMPTY)
+    average = AggregateUpdate(plan(1, SelectionKind.SWEEP), slice(0, 0), EMPTY, EMPTY, nothing, None, None, True, True)
     audited.merge(average, 3.0)
     np.testing.assert_allclose(audited.audit_log.learned, np.full(SIZE, 0.5), atol=1e-6)
 

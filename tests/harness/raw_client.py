@@ -243,8 +243,8 @@ class ManualWorker:
         """Contribute `value` on every coordinate of the open round, and return the round's plan."""
         opened = self.wait_open()
         self.opened = None
-        plan, size = opened.plan, opened.indices.size
-        values = self.engine.replica.gather(plan, opened.indices, 0, size) + np.float32(value)
+        plan = opened.plan
+        values = self.engine.replica.gather(opened.indexer) + np.float32(value)
         for message in self.engine.make_contribution(opened, values, NO_BUFFERS, 1, 0) or []:
             self.stream.send(message)
         return plan

@@ -53,8 +53,8 @@ def commit_by_bucket(patch: pytest.MonkeyPatch) -> RandomSchedule:
             return effects
         indices = as_indices(current.indexer)[bucket.start : bucket.stop]
         old = self.replica.vector[indices].copy()
-        self.replica.vector[indices] += current.delta[bucket.start : bucket.stop]
-        current.delta[bucket.start : bucket.stop] = 0
+        self.replica.vector[indices] += current.aggregate.decode()[bucket.start : bucket.stop]
+        current.aggregate.chunks.clear()
         return [*effects, CatchUpUpdate(indices, old, self.replica.vector[indices].copy(), None, long_absence=False)]
 
     patch.setattr(WorkerStateMachine, "on_message", eager)

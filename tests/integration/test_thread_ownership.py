@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import threading
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,7 +13,6 @@ from torch import nn
 
 import loscar
 from loscar_core.protocol.model_layout import Layout, TensorSpec
-from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 
@@ -49,11 +47,9 @@ def record_uses_by_this_thread(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 def test_training_thread_does_not_use_the_engine(
     schedule: list[str], processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The worker joins, resumes, trains and finishes with two shards, and stages its updates like a very large one."""
+    """The worker joins, resumes, trains and finishes with two shards."""
     options = ["--min-workers", "1", "--selection", "range", "--density", "0.25", "--run-name", "run", *schedule]
     address = ";".join(processes.server(*options, "--shard", f"{index}/2").address for index in range(2))
-    policy = replace(MemoryPolicy.for_model(1), stages_in_bfloat16=True)
-    monkeypatch.setattr(WorkerStateMachine, "memory_policy", policy)
     uses = record_uses_by_this_thread(monkeypatch)
     model = nn.Linear(20, 20)
 

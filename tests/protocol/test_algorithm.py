@@ -6,12 +6,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from cluster import Cluster, make_cluster
 from scripted_server import ScriptedServer
 from small_sizes import POLICY_SIZES
 
-from loscar._sync import communicator
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -163,11 +161,7 @@ def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype)
 
 @pytest.mark.parametrize("wire_dtype", [WireDtype.INT4, WireDtype.INT1])
 @pytest.mark.parametrize("policy", POLICY_SIZES)
-def test_server_feeds_back_its_quantization_error_under_every_memory_policy(
-    policy: str, wire_dtype: WireDtype, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The cluster's bookkeeping does not model the rounding of merges that are staged in bfloat16.
-    monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
+def test_server_feeds_back_its_quantization_error_under_every_memory_policy(policy: str, wire_dtype: WireDtype) -> None:
     settings = {"aggregation": Aggregation.MEAN, "density": 0.5, "wire_dtype": wire_dtype}
     run = make_cluster(3, sizes=POLICY_SIZES[policy], **settings)
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 3)

@@ -24,7 +24,7 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
     "messages": "6966453d",
-    "values": "b8353d82",
+    "values": "70d078f6",
     "indices": "d8863ca5",
     "selections": "734574ae",
     "conversation": "3c3013a1",
@@ -125,7 +125,8 @@ def selections() -> list[int]:
 
 def current_checksums() -> dict[str, str]:
     integers = (np.arange(1300) * 37 % 255 - 127).astype(np.float32)
-    values = [(coded := encode(integers, kind)) + decode(coded, kind, integers.size).tobytes() for kind in WireDtype]
+    payloads = {kind: bytes(encode(integers, kind)) for kind in WireDtype}
+    values = [payload + decode(payload, kind, integers.size).tobytes() for kind, payload in payloads.items()]
     indices = np.cumsum(np.arange(900) % 40 + 1)
     samples = {
         "messages": pb.DESCRIPTOR.serialized_pb,

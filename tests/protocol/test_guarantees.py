@@ -21,7 +21,7 @@ from torch.nn.utils import parameters_to_vector
 from unstable_links import UnstableLinks
 
 from loscar._runner.trainer import Trainer
-from loscar._sync import communicator, model_sync
+from loscar._sync import model_sync
 from loscar._sync.communicator import Communicator
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli import options
@@ -246,9 +246,6 @@ def test_guarantee_holds_under_the_memory_policy(
     guarantee: Callable[[int], None], policy: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.setitem(globals(), "SIZES", POLICY_SIZES[policy])
-    if guarantee in (disconnection_loses_no_contributions, server_crash_loses_no_contributions):
-        # The audit does not model the rounding of merges that are staged in bfloat16.
-        monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
     if guarantee is single_worker_matches_plain_training:
         # The run has only a few sweeps, so int4 in its final rounds would change the model by 4% of its training.
         monkeypatch.setattr("loscar_core.protocol.model_size_policy.MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL", 8)

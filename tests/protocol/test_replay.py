@@ -6,12 +6,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import torch
 from random_schedules import RandomSchedule
 from scripted_server import ScriptedServer, incarnation
 from small_sizes import SMALL
 
-from loscar._sync import communicator
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Block
@@ -160,8 +158,6 @@ def test_aggregate_log_returns_the_latest_rounds_that_fit() -> None:
 def test_invariants_hold_with_replays_in_random_schedules(
     selection: SelectionKind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Merges are staged in float32 here, because the oracle does not model their rounding to bfloat16."""
-    monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
     sizes = replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1, aggregate_log_fraction=3))
     num_replays = 0
     begin = IncomingSnapshot.begin

@@ -5,12 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-import torch
 from cluster import make_cluster
 from random_schedules import DEFAULTS, RandomSchedule
 from small_sizes import SMALL
 
-from loscar._sync import communicator
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import SelectionMismatchError
 from loscar_core.selection.selectors import SelectionKind
@@ -62,9 +60,7 @@ def test_invariants_hold_with_many_buckets(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if name not in ("int2", "int1")])
-def test_invariants_hold_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Merges are staged in float32 here, because the oracle does not model their rounding to bfloat16."""
-    monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
+def test_invariants_hold_with_a_very_large_model(name: str) -> None:
     for seed in range(3):
         replace(SCHEDULES[name], sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1))).run(seed)
 

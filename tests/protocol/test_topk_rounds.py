@@ -408,15 +408,15 @@ def test_merge_covers_the_union_of_all_selections(kind: MergeKind) -> None:
     records = [w.engine.contribution_log.records[1] for w in run.workers]
     assert first.stream is not None
     effects = [effect for message in first.stream.down for effect in first.engine.on_message(message)]
-    [update] = [replace(e, new_replica=e.new_replica.copy()) for e in effects if isinstance(e, AggregateUpdate)]
+    [update] = [e for e in effects if isinstance(e, AggregateUpdate)]
     first.session.communicator.deliver_to_training_thread(effects)
     union = np.union1d(records[0].indices, records[1].indices)
-    assert update.indices is not None
+    assert isinstance(update.indices, np.ndarray)
     assert update.indices.tolist() == union.tolist()
     sent = np.zeros(D, np.float32)
     sent[records[0].indices] = records[0].sent
     assert update.sent is not None
-    assert update.sent.tobytes() == sent[union].tobytes()
+    assert update.sent.decode().tobytes() == sent[union].tobytes()
     mean = np.zeros(D, np.float32)
     for record in records:
         mean[record.indices] += record.sent
@@ -446,7 +446,7 @@ def test_contribution_record_matches_the_decoded_messages(
         server.add_chunk(AggregateChunk(1, m.bucket, m.offset, m.values, b"", m.indices, m.base, m.total))
     assert server.is_complete
     assert server.indexer.tolist() == top_indices(delta, count)  # type: ignore[union-attr]
-    assert server.delta.tobytes() == record.sent.tobytes()
+    assert server.aggregate.decode().tobytes() == record.sent.tobytes()
     assert [(p.start, p.stop) for p in record.buckets][-1][1] == count
 
 

@@ -26,7 +26,7 @@ import numpy as np
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_cli.launch.processes import ChildProcesses
 from loscar_core.array_pool import ArrayPool
-from loscar_core.compression.dtypes import encode_view
+from loscar_core.compression.dtypes import encode
 from loscar_core.errors import ConfigError, WorkerFailedError
 from loscar_core.protocol.buckets import chunk_ranges, make_buckets
 from loscar_core.protocol.global_model_replica import state_checksum
@@ -142,7 +142,7 @@ class SyntheticWorker:
             dtype = opened.plan.wire_dtype
             chunks = message_sizes(opened.size, self._engine.builder.message_bytes)
             self._connection.send(
-                replace(messages[0], bucket=bucket, offset=offset, values=encode_view(self._test.zeros[:length], dtype))
+                replace(messages[0], bucket=bucket, offset=offset, values=encode(self._test.zeros[:length], dtype))
                 for bucket, offset, length in chunks
             )
 

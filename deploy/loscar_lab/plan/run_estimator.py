@@ -229,8 +229,8 @@ class RunEstimate:
         low_precision = self.scenario.config.wire_dtype is not WireDtype.FLOAT32
         selection_bytes = 19 * k if self.scenario.config.selection is SelectionKind.RANDOM else 0
         pending_values = min(d, k * max(group.step_s for group in self.scenario.groups) / self.round_s)
-        if policy.spills_to_disk:  # Pending values take two bytes each, and the excess goes to disk.
-            pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d) / 2
+        if policy.spills_to_disk:  # The excess of pending values goes to disk.
+            pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d)
         worker = (
             (8 if policy.keeps_unconfirmed_sum else 4) * d
             + 36 * k

@@ -20,14 +20,15 @@ from loscar_core.compression.dtypes import (
     QUANTIZATION_BLOCK_SIZE,
     Payload,
     WireDtype,
+    block_norms,
     decode,
-    decode_add,
+    encode,
     encode_and_subtract,
-    encode_view,
     payload_norms,
     validate_payload,
     value_count,
 )
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError, RoundMismatchError, SelectionMismatchError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
@@ -40,11 +41,10 @@ from loscar_core.protocol.model_buffers import (
     to_bytes,
     validate_buffer_changes,
 )
-from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, indexer_size
 from loscar_core.server.aggregation.rare_rows import Progress, RowIndex, find_rare_rows
-from loscar_core.server.aggregation.update_rule import BucketWeights, EncodedUpdate, aggregate, block_norms
+from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 from loscar_core.server.config import ServerLimits
 from loscar_core.units import ceil_div
 
@@ -66,14 +66,14 @@ class _PartialUpload:
         filled: Number of values that have arrived.
         crc: CRC of their payloads.
         values: Array of the bucket's size for the decoded values, or None if the chunks are kept encoded.
-        chunks: The encoded chunks with their numbers of values.
+        encoded: The encoded chunks.
         norms: `block_norms` of each encoded chunk.
     """
 
+    encoded: EncodedVector
     filled: int = 0
     crc: int = 0
     values: Floats | None = None
-    chunks: list[tuple[Payload, int]] = field(default_factory=list)
     norms: list[Floats] = field(default_factory=list)
 
 
@@ -83,10 +83,8 @@ class BucketSum:
 
     Attributes:
         wire_dtype: Wire dtype of its values; always float32 for a bucket of buffers.
-        keeps_encoded: Whether waiting contributions are stored in their wire dtype.
         incoming: Contributions whose chunks are still arriving.
-        decoded: Complete contributions that are stored as float32.
-        encoded: Complete contributions that are stored in their wire dtype.
+        updates: Complete contributions. In a bucket of buffers, NaN marks an unchanged value.
         received: CRC of each complete contribution, or `ALL_ZERO_BUCKET_CRC`.
         norms: `block_norms` of each complete contribution that has parameter values.
         weights: Weights of the contributions; None while the bucket is open.
@@ -96,10 +94,8 @@ class BucketSum:
 
     bucket: Bucket
     wire_dtype: WireDtype
-    keeps_encoded: bool
     incoming: dict[int, _PartialUpload] = field(default_factory=dict)
-    decoded: dict[int, Floats] = field(default_factory=dict)
-    encoded: dict[int, EncodedUpdate] = field(default_factory=dict)
+    updates: dict[int, EncodedVector] = field(default_factory=dict)
     received: dict[int, int] = field(default_factory=dict)
     norms: dict[int, Floats] = field(default_factory=dict)
     weights: BucketWeights | None = None
@@ -111,22 +107,27 @@ class BucketSum:
         """The slots whose contributions the aggregate includes, in ascending order."""
         return sorted(self.received.keys() - (self.weights.deferred_slots if self.weights else ()))
 
+    def _empty_vector(self) -> EncodedVector:
+        return EncodedVector(self.wire_dtype, self.bucket.size)
+
     def add_chunk(self, slot: int, message: Contribution) -> bool:
         """Append the next chunk of a worker's update for this bucket, and return whether the update is now complete."""
-        bucket, upload = self.bucket, self.incoming.get(slot) or _PartialUpload()
+        bucket, upload = self.bucket, self.incoming.get(slot) or _PartialUpload(self._empty_vector())
         if message.offset != upload.filled:
             raise MalformedMessageError(
                 f"bucket {bucket.index}: expected a chunk at offset {upload.filled}, got {message.offset}"
             )
         if not message.values and upload.filled == 0:
-            self.store(slot, ALL_ZERO_BUCKET_CRC, np.broadcast_to(np.float32(0), bucket.size))  # Allocates no memory.
+            self.received[slot] = ALL_ZERO_BUCKET_CRC
+            self.updates[slot] = upload.encoded
             return True
         count = _count_values(message.values, self.wire_dtype, bucket.size - upload.filled)
         is_last = upload.filled + count == bucket.size
         # The norms of whole blocks are known per chunk. Other chunks are decoded, which also bounds the list of chunks.
-        if self.keeps_encoded and upload.values is None and (is_last or count % QUANTIZATION_BLOCK_SIZE == 0):
-            upload.norms.append(_validated_norms(message.values, self.wire_dtype, count))
-            upload.chunks.append((bytes(message.values), count))  # A view would keep the message alive.
+        if not bucket.is_buffer and upload.values is None and (is_last or count % QUANTIZATION_BLOCK_SIZE == 0):
+            validate_payload(message.values, self.wire_dtype, count, MAX_MAGNITUDE)
+            upload.norms.append(payload_norms(message.values, self.wire_dtype, count))
+            upload.encoded.insert(upload.filled, count, message.values)
         else:
             self._decode_chunk(upload, message.values, count)
         upload.filled += count
@@ -137,7 +138,7 @@ class BucketSum:
         self.incoming.pop(slot, None)
         if upload.values is None:
             self.received[slot] = upload.crc
-            self.encoded[slot] = EncodedUpdate(self.wire_dtype, upload.chunks)
+            self.updates[slot] = upload.encoded
             self.norms[slot] = np.concatenate(upload.norms)
         else:
             self.store(slot, upload.crc, upload.values)
@@ -150,19 +151,14 @@ class BucketSum:
             validate_buffer_changes(values)
         else:
             values = decode(payload, self.wire_dtype, count, MAX_MAGNITUDE)
-        if count == self.bucket.size:
-            upload.values = values
-            return
         if upload.values is None:
-            upload.values = np.empty(self.bucket.size, np.float32)
-            upload.values[: upload.filled] = 0
-            EncodedUpdate(self.wire_dtype, upload.chunks).add_to(upload.values)
+            upload.values = upload.encoded.decode()
         upload.values[upload.filled : upload.filled + count] = values
 
     def store(self, slot: int, crc: int, values: Floats) -> None:
         self.received[slot] = crc
-        self.decoded[slot] = values
-        if crc != ALL_ZERO_BUCKET_CRC and not self.bucket.is_buffer:
+        self.updates[slot] = EncodedVector.from_float32(values)
+        if not self.bucket.is_buffer:
             self.norms[slot] = block_norms(values, self.wire_dtype)
 
     def check_resent_chunk(self, slot: int, message: Contribution) -> None:
@@ -176,7 +172,7 @@ class BucketSum:
             return
         resent = self.incoming.get(slot)
         if resent is None or message.offset == 0:
-            resent = self.incoming[slot] = _PartialUpload()
+            resent = self.incoming[slot] = _PartialUpload(self._empty_vector())
         resent.filled += _count_values(message.values, self.wire_dtype, self.bucket.size - message.offset)
         resent.crc = crc32(message.values, resent.crc)
         if resent.filled >= self.bucket.size:
@@ -198,17 +194,14 @@ class BucketSum:
         for slot, speed, scale in zip(self.included, self.weights.speeds, self.weights.scales, strict=True):
             if speed * scale > 0 and (slot in self.norms or slot in stepped_slots):
                 norms = self.norms.get(slot, no_norms)
-                progress[slot] = Progress(self._update(slot), norms, speed, noise_norms=norms)
+                progress[slot] = Progress(self.updates[slot], norms, speed, noise_norms=norms)
         return progress
-
-    def _update(self, slot: int) -> Floats | EncodedUpdate:
-        return self.encoded[slot] if slot in self.encoded else self.decoded[slot]
 
     def aggregate(self, out: Floats) -> None:
         """Combine the complete contributions in slot order, and write the result into `out`."""
         assert self.weights is not None
         slots = self.included
-        updates = [self._update(slot) for slot in slots]
+        updates = [self.updates[slot] for slot in slots]
         norms = [self.norms.get(slot) for slot in slots]
         aggregate(self.weights, updates, self.bucket.size, norms, out, self.agreements.append)
 
@@ -216,8 +209,7 @@ class BucketSum:
         """Store the encoded aggregate, and free the contributions."""
         self.aggregate_chunks = aggregate_chunks
         self.incoming.clear()
-        self.decoded.clear()
-        self.encoded.clear()
+        self.updates.clear()
         self.norms.clear()
 
 
@@ -279,14 +271,9 @@ class RoundAccumulator:
         self.residual_storage = reusable_array
         self.reopened = False
         self._buffer_update = _BufferUpdate()
-        # Decoded, the waiting contributions of 32 workers would take as much memory as the model.
-        saves_memory = MemoryPolicy.for_model(num_parameters, limits.sizes).keeps_contributions_encoded
-        self._sums: list[BucketSum] = []
-        for bucket in self.buckets:
-            wire_dtype = WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype
-            # Below a byte per value, decoding into the sum is also faster than storing and reading decoded values.
-            keeps_encoded = wire_dtype.itemsize < 1 or (saves_memory and wire_dtype is not WireDtype.FLOAT32)
-            self._sums.append(BucketSum(bucket, wire_dtype, keeps_encoded))
+        self._sums = [
+            BucketSum(bucket, WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype) for bucket in self.buckets
+        ]
         self._num_open = len(self._sums)
         self._run_steps: dict[int, int] = {}  # The plausible part of `Contribution.run_steps`, by slot.
         self._replica = replica
@@ -456,13 +443,13 @@ class RoundAccumulator:
     def _apply_aggregate(self) -> Floats:
         """Update the residual, and return the new values at `indexer`. Those of a range are computed in place."""
         size = indexer_size(self.indexer)
-        values = self._replica.gather(self.plan, self.indexer, 0, size)
+        values = self._replica.gather(self.indexer)
         for bucket in self.parameter_buckets:
             chunks = self._sums[bucket.index].aggregate_chunks
             assert chunks is not None
             targets = np.split(values[bucket.start : bucket.stop], [chunk.offset for chunk in chunks[1:]])
             for chunk, target in zip(chunks, targets, strict=True):
-                decode_add(chunk.values, self.plan.wire_dtype, target)
+                self.plan.wire_dtype.codec.decode_add(chunk.values, target, 1.0)
         if self.residual is not None and self.residual_storage is not None:
             self.residual[self.indexer] = self.residual_storage[:size]
         return values
@@ -499,18 +486,18 @@ class RoundAccumulator:
         bucket, wire_dtype = state.bucket, state.wire_dtype
         positions = slice(bucket.start, bucket.stop)
         self._mark_rare_rows(state)
-        encode: Callable[[Floats, WireDtype], Payload]
+        quantize: Callable[[Floats, WireDtype], Payload]
         if self.residual is None:
-            update, encode = np.empty(bucket.size, np.float32), encode_view
+            update, quantize = np.empty(bucket.size, np.float32), encode
             self._aggregate(state, update)
         else:
             if self.residual_storage is None or self.residual_storage.size != self.plan.count:
                 self.residual_storage = np.empty(self.plan.count, np.float32)
-            update, encode = self.residual_storage[positions], encode_and_subtract
+            update, quantize = self.residual_storage[positions], encode_and_subtract
             self._aggregate(state, update)
             update += self.residual[slice_indexer(self.indexer, positions)]
         return [
-            self._make_chunk(bucket, offset, encode(update[offset : offset + length], wire_dtype), included)
+            self._make_chunk(bucket, offset, quantize(update[offset : offset + length], wire_dtype), included)
             for offset, length in chunk_ranges(bucket, int(message_bytes / wire_dtype.itemsize))
         ]
 
@@ -539,18 +526,8 @@ class RoundAccumulator:
         changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]
         if not changed:
             return None
-        changes = [state.decoded[slot] for slot in changed]
+        changes = [state.updates[slot].decode() for slot in changed]
         return average_buffers(changes, [weights[slot] for slot in changed], sum(weights.values()), current)
-
-
-def _validated_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> Floats:
-    """Return the `block_norms` of a payload of `count` values, or raise the error that decoding it would raise."""
-    if wire_dtype.itemsize >= 1:
-        return block_norms(decode(payload, wire_dtype, count, MAX_MAGNITUDE))
-    norms = payload_norms(payload, wire_dtype, count)
-    if norms.max() >= MAX_MAGNITUDE:  # No value exceeds the norm of its block.
-        validate_payload(payload, wire_dtype, count, MAX_MAGNITUDE)
-    return norms
 
 
 def _count_values(payload: Payload, wire_dtype: WireDtype, max_count: int) -> int:

@@ -18,11 +18,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, WireDtype
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout, tensor_offsets
 from loscar_core.selection.selectors import Indexer, Indices
 from loscar_core.server.aggregation.outer_step import row_width, safe_ratio
-from loscar_core.server.aggregation.update_rule import EncodedUpdate, decoded
 
 MAX_UNTRAINED_RATIO = 0.25
 """Largest sum of squares of a row that was left alone, as a fraction of the largest among the workers."""
@@ -71,7 +71,7 @@ class Progress:
         noise_norms: Block norms to which the update's quantization noise is proportional.
     """
 
-    update: Floats | EncodedUpdate
+    update: EncodedVector
     norms: Floats
     speed: float
     noise_norms: Floats
@@ -98,14 +98,14 @@ def find_rare_rows(
 
     bounds = np.append(starts, model.size)
     sizes = np.diff(bounds)
-    updates = (decoded(worker.update, model.size) for worker in workers)  # Only one is in memory at a time.
+    updates = (worker.update.decode() for worker in workers)  # Only one is in memory at a time.
     squares = np.stack([_row_products(values, values, starts) for values in updates])
     is_left_alone = _is_much_shorter(squares, speeds)
     model_squares = _row_products(model, model, starts)
     rounding = np.minimum(ROUNDING_FRACTIONS[0] * squares.max(axis=0), ROUNDING_FRACTIONS[1] * model_squares)
     for index in np.flatnonzero((is_left_alone & (squares > rounding)).any(axis=1)).tolist():
         worker = workers[index]
-        products = _row_products(decoded(worker.update, model.size), model, starts)
+        products = _row_products(worker.update.decode(), model, starts)
         decay = safe_ratio(np.square(np.minimum(products, 0)), model_squares)
         noise = NOISE_FRACTION.get(wire_dtype, 0.0) * _spread_over_rows(worker.noise_norms, bounds)
         explained = rounding + np.where(sizes >= MIN_DECAYING_ROW, decay + noise, 0)

@@ -13,6 +13,7 @@ import numpy as np
 
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import decode, value_count
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
@@ -135,12 +136,12 @@ class TopKAccumulator(RoundAccumulator):
             if resent.crc != state.received[slot]:
                 raise MalformedMessageError(f"bucket {bucket.index} was resent with different bytes")
 
-    def _iter_updates_on_union(self, state: BucketSum, union: Indices) -> Iterator[Floats]:
+    def _iter_updates_on_union(self, state: BucketSum, union: Indices) -> Iterator[EncodedVector]:
         """Yield each worker's sparse update in `state`, padded with zeros to the coordinates in `union`."""
         for slot in state.included:
             update = np.zeros(union.size, np.float32)
-            update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.decoded[slot]
-            yield update
+            update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.updates[slot].decode()
+            yield EncodedVector.from_float32(update)
 
     def aggregate_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
         chunks = super().aggregate_bucket(index, message_bytes)

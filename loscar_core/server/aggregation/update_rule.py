@@ -31,7 +31,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, Payload, WireDtype, decode_add
+from loscar_core.compression.dtypes import block_norms, split_into_blocks
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.server.aggregation.outer_step import OuterStep, safe_ratio
 
@@ -82,61 +83,9 @@ class BucketWeights:
         return tuple(speed * scale for speed, scale in zip(self.speeds, self.scales, strict=True))
 
 
-@dataclass(frozen=True, slots=True)
-class EncodedUpdate:
-    """An update in its wire dtype, as consecutive valid chunks of (payload, number of values)."""
-
-    wire_dtype: WireDtype
-    chunks: Sequence[tuple[Payload, int]]
-
-    def add_to(self, total: Floats, weight: float = 1.0) -> None:
-        """Add `weight` times the decoded values to the start of `total`, a contiguous float32 array."""
-        start = 0
-        for payload, count in self.chunks:
-            decode_add(payload, self.wire_dtype, total[start : start + count], weight)
-            start += count
-
-
-def decoded(update: Floats | EncodedUpdate, size: int) -> Floats:
-    """Return an update of `size` values as a float32 array, which must not be changed."""
-    if not isinstance(update, EncodedUpdate):
-        return update
-    values = np.zeros(size, np.float32)
-    update.add_to(values)
-    return values
-
-
-def block_norms(values: Floats, wire_dtype: WireDtype = WireDtype.FLOAT32) -> Floats:
-    """Return the Euclidean norm of each block of 512 values, as ⌈n/512⌉ float32. The last block may be shorter.
-
-    If the values were decoded from a `wire_dtype` with less than a byte per value, the norms are computed in float64.
-    They then equal those of `payload_norms`, which does not decode the values.
-    """
-    if wire_dtype.itemsize >= 1:
-        norms = _block_norms(values)
-        if not np.isinf(norms).any():  # The squares of values above 1e19 overflow in float32.
-            return norms
-    return _block_norms(values.astype(np.float64)).astype(np.float32)
-
-
-def _split_into_blocks(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return views of the complete blocks of 512 values, one per row, and of the remaining values."""
-    end = values.size - values.size % QUANTIZATION_BLOCK_SIZE
-    return values[:end].reshape(-1, QUANTIZATION_BLOCK_SIZE), values[end:]
-
-
-def _block_norms(values: np.ndarray) -> Floats:
-    blocks, rest = _split_into_blocks(values)
-    with np.errstate(over="ignore"):
-        squares = np.einsum("ij,ij->i", blocks, blocks)
-        # `dot` would call BLAS, and MKL rounds differently depending on the address of the array.
-        norms: Floats = np.sqrt(np.append(squares, np.einsum("i,i", rest, rest)) if rest.size else squares)
-    return norms
-
-
 def aggregate(
     weights: BucketWeights,
-    updates: Iterable[Floats | EncodedUpdate],
+    updates: Iterable[EncodedVector],
     size: int,
     known_norms: Sequence[Floats | None] | None = None,
     out: Floats | None = None,
@@ -145,10 +94,8 @@ def aggregate(
     """Combine the workers' updates for one bucket by a speed-weighted, rescaled or a plain mean.
 
     Args:
-        updates: One float32 array of shape (size,) or encoded update per entry of `weights.scales`. None is changed.
-            With `weights.rare_rows`, they are iterated twice.
+        updates: One vector of `size` values per entry of `weights.scales`. `weights.rare_rows` iterates them twice.
         known_norms: `block_norms` of each update where the caller has computed them already, and otherwise None.
-            An encoded update needs them.
         out: Contiguous float32 array of shape (size,) that receives the result, or None to allocate one.
         on_agreement: Called with the mean cosine between the updates, if the rule computes it.
 
@@ -157,14 +104,15 @@ def aggregate(
 
     Example:
         >>> weights = BucketWeights(scales=(1.0, 1.0), total_weight=2)
-        >>> aggregate(weights, [np.float32([2, 0]), np.float32([0, 4])], 2).tolist()
+        >>> aggregate(weights, map(EncodedVector.from_float32, np.float32([[2, 0], [0, 4]])), 2).tolist()
         [1.0, 2.0]
     """
     total = np.empty(size, np.float32) if out is None else out
     total.fill(0)
     if weights.speeds is None:
         for scale, update in zip(weights.scales, updates, strict=True):
-            _accumulate(total, scale, update)
+            if scale:
+                update.add_to(total, scale)
         total /= np.float32(weights.total_weight)
         return total
 
@@ -174,10 +122,9 @@ def aggregate(
         if not speed * scale > 0:
             continue
         if norms is None:
-            assert isinstance(update, np.ndarray)
-            norms = block_norms(update)
+            norms = block_norms(update.decode())
         if norms.any():
-            _accumulate(total, scale * speed**0.5, update)
+            update.add_to(total, scale * speed**0.5)
             lengths.append(norms.astype(np.float64) * scale)
             direction_weights.append([speed**0.5])
             length_weights.append([speed ** (UPDATE_NORM_EXPONENT - 1) / weights.total_weight])
@@ -198,7 +145,7 @@ def aggregate(
         disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
         max_extrapolation = np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR)
         factors *= np.minimum(disagreement**weights.extrapolation_exponent, max_extrapolation)
-    blocks, rest = _split_into_blocks(total)
+    blocks, rest = split_into_blocks(total)
     blocks *= factors[: len(blocks), np.newaxis].astype(np.float32)
     rest *= np.float32(factors[-1])
     if weights.rare_rows:
@@ -208,14 +155,14 @@ def aggregate(
     return total
 
 
-def _average_rare_rows(total: Floats, weights: BucketWeights, updates: Iterable[Floats | EncodedUpdate]) -> None:
+def _average_rare_rows(total: Floats, weights: BucketWeights, updates: Iterable[EncodedVector]) -> None:
     """Replace each rare row of `total` by the weighted mean of the updates that have trained it."""
     sums, weight_sums = np.zeros((2, total.size), np.float32)
     for ranges, weight, update in zip(weights.rare_rows, weights.buffer_weights, updates, strict=True):
         if ranges:
             lengths = np.diff([0, *ranges, total.size])
             row_weights = np.repeat(np.resize(np.array([0, weight], np.float32), lengths.size), lengths)
-            sums += row_weights * decoded(update, total.size)
+            sums += row_weights * update.decode()
             weight_sums += row_weights
     np.divide(sums, weight_sums, out=total, where=weight_sums > 0)
 
@@ -229,14 +176,3 @@ def _mean_cosine(lengths: np.ndarray, total_length: Floats) -> float | None:
     parallel = np.square(lengths.sum(axis=0)).sum()
     actual = np.square(total_length, dtype=np.float64).sum()
     return float((actual - unrelated) / (parallel - unrelated)) if parallel > 1.001 * unrelated else None
-
-
-def _accumulate(total: Floats, weight: float, update: Floats | EncodedUpdate) -> None:
-    if weight == 0:
-        return
-    if isinstance(update, EncodedUpdate):
-        update.add_to(total, weight)
-    elif weight == 1:
-        total += update
-    else:
-        total += np.float32(weight) * update

@@ -21,6 +21,8 @@ from dataclasses import replace
 
 import numpy as np
 
+from loscar_core.compression.dtypes import block_norms
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
@@ -29,7 +31,6 @@ from loscar_core.selection.selectors import TOP_K_SELECTIONS, Indexer, Selection
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.rare_rows import Progress
-from loscar_core.server.aggregation.update_rule import block_norms, decoded
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
@@ -241,10 +242,10 @@ class _AsyncAccumulator(RoundAccumulator):
             noise_norms = MAX_REPLY_SHRINKAGE * np.maximum(norms, own.norms)
             # That much noise can also explain real training, so the straggler's low speed must not make their rows
             # seem short. It counts only as far as an update of few rows shows that the data differs between rows.
-            is_nonzero = decoded(own.update, others.size) != 0
+            is_nonzero = own.update.decode() != 0
             is_trained = np.logical_or.reduceat(is_nonzero, self._rows.starts(selected))
             speed = min(1.0, own.speed * is_trained.size / max(1, int(is_trained.sum())))
-            progress[-1] = Progress(others, norms, speed, noise_norms=noise_norms)
+            progress[-1] = Progress(EncodedVector.from_float32(others), norms, speed, noise_norms=noise_norms)
         return progress
 
     def _aggregate(self, state: BucketSum, out: Floats) -> None:

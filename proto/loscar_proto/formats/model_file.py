@@ -18,14 +18,13 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.compression.codecs import round_to_half_precision
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, join_floats_into_integers
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.model_layout import Layout, TensorSpec, tensor_offsets
 from loscar_proto.system.atomic_files import open_atomic
 
 _END_MARKER_KEY = "end_marker"
-_HALF_PRECISION_DTYPES = {wire_dtype.value: wire_dtype for wire_dtype in (WireDtype.BFLOAT16, WireDtype.FLOAT16)}
 _CHUNK_VALUES = 1 << 20
 """Number of values that are converted and written at a time, to bound memory use."""
 
@@ -136,7 +135,7 @@ def _to_file_values(spec: TensorSpec, values: Floats) -> NDArray[Any]:
     """Convert a tensor's flat float32 values to the dtype and precision in which they are saved."""
     if spec.dtype in FLOATS_PER_INTEGER_DTYPE:
         return join_floats_into_integers(values, FLOATS_PER_INTEGER_DTYPE[spec.dtype]).astype(spec.dtype)
-    if (wire_dtype := _HALF_PRECISION_DTYPES.get(spec.dtype)) is not None:
+    if spec.dtype in ("bfloat16", "float16"):
         # The server keeps float32 values; round them to the precision of the workers' model.
-        return decode(encode(values, wire_dtype), wire_dtype, values.size)
+        return round_to_half_precision(values, spec.dtype)
     return values.astype(_file_dtype(spec), copy=False)

@@ -18,14 +18,15 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import WireDtype, decode, encode_view
+from loscar_core.compression.dtypes import WireDtype, block_norms, decode, encode
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices, as_indices
-from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate, block_norms
+from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 
 Float64Array = NDArray[np.float64]
 
@@ -219,7 +220,9 @@ class Accountant:
             positions = slice(bucket.start, bucket.stop)
             sent = contribution.sent[positions]
             norms = [block_norms(sent, update.plan.wire_dtype)]
-            content.residual[indices[positions]] += aggregate(weights, [sent], bucket.size, norms)
+            content.residual[indices[positions]] += aggregate(
+                weights, [EncodedVector.from_float32(sent)], bucket.size, norms
+            )
         return contribution
 
     def commit_round(self, content: StateContent, committed: CommittedRound) -> Indices:
@@ -260,7 +263,8 @@ class Accountant:
                 update[slice(None) if top_k_indices is None else np.searchsorted(indices, top_k_indices)] = values
                 content.add(content.in_model, contribution, indices if top_k_indices is None else top_k_indices, values)
             norms = None if plan.is_top_k else [block_norms(update, plan.wire_dtype) for update in updates]
-            mean = aggregate(committed.weights[index], updates, indices.size, norms) + content.residual[indices]
+            vectors = [EncodedVector.from_float32(update) for update in updates]
+            mean = aggregate(committed.weights[index], vectors, indices.size, norms) + content.residual[indices]
             decoded = self._rounded(mean, bucket, plan.wire_dtype)
             content.vector[indices] += decoded
             content.residual[indices] = mean - decoded
@@ -273,7 +277,7 @@ class Accountant:
         decoded, full_bucket = np.empty_like(mean), Bucket(bucket.index, 0, mean.size, alignment=bucket.alignment)
         for offset, length in chunk_ranges(full_bucket, int(self._sizes.message_bytes / dtype.itemsize)):
             chunk = slice(offset, offset + length)
-            decoded[chunk] = decode(encode_view(mean[chunk], dtype), dtype, length)
+            decoded[chunk] = decode(encode(mean[chunk], dtype), dtype, length)
         return decoded
 
 

@@ -69,7 +69,7 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     ),
     (
         WITH_BUFFERS,
-        RunConfig(density=1.0, local_steps=1, selection=SelectionKind.ALL, wire_dtype=WireDtype.FLOAT16, rounds=6),
+        RunConfig(density=1.0, local_steps=1, selection=SelectionKind.ALL, wire_dtype=WireDtype.BFLOAT16, rounds=6),
         LIMITS,
     ),
     (
@@ -126,7 +126,7 @@ class WorkerTarget:
         if opened is None or opened.contributed or self.ended:
             return
         engine = self.engine
-        values = engine.replica.gather(opened.plan, opened.indices, 0, opened.indices.size) + np.float32(0.25)
+        values = engine.replica.gather(opened.indexer) + np.float32(0.25)
         buffers = engine.replica.buffers.copy()
         try:
             self.send(engine.make_contribution(opened, values, buffers, 1, 0) or [])

@@ -97,7 +97,7 @@ class Recorder:
         if opened is not None and not opened.contributed:
             values = self.rng.normal(size=opened.indices.size).astype(np.float32)
             if peer == RECORDED_PEER:  # Match `WorkerTarget`, since a top-k aggregate depends on the values.
-                values = engine.replica.gather(opened.plan, opened.indices, 0, values.size) + np.float32(0.25)
+                values = engine.replica.gather(opened.indexer) + np.float32(0.25)
             buffers = np.ones(self.target.layout.buffer_size, np.float32)
             for message in engine.make_contribution(opened, values, buffers, 1, 0) or []:
                 self.up(peer, encode(message))

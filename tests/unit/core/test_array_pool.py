@@ -11,7 +11,7 @@ import pytest
 from random_schedules import RandomSchedule
 
 from loscar_core.array_pool import ArrayPool
-from loscar_core.compression.dtypes import WireDtype, encode_view
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker import state_machine as worker_engine
 
@@ -24,8 +24,8 @@ VIEW_FACTORIES: dict[str, Callable[[np.ndarray], Any]] = {
     "broadcast": lambda a: np.broadcast_to(a, (2, a.size)),
     "transposed": lambda a: a.reshape(2, -1).T,
     "memoryview": lambda a: memoryview(a)[8:16],
-    "payload": lambda a: encode_view(a[3:7], WireDtype.FLOAT32),
-    "array of a payload": lambda a: np.frombuffer(encode_view(a[3:7], WireDtype.FLOAT32), "<f4"),
+    "payload": lambda a: encode(a[3:7], WireDtype.FLOAT32),
+    "array of a payload": lambda a: np.frombuffer(encode(a[3:7], WireDtype.FLOAT32), "<f4"),
 }
 
 

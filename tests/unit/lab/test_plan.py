@@ -119,9 +119,9 @@ def test_expected_speedup_contains_measured_speedups() -> None:
 @pytest.mark.usefixtures("short_tuning")
 def test_explicit_settings_are_kept() -> None:
     plan = plan_for_link(
-        "rtt=60ms,rate=4mbit", density=0.03, wire_dtype=WireDtype.FLOAT16, selection=SelectionKind.RANDOM
+        "rtt=60ms,rate=4mbit", density=0.03, wire_dtype=WireDtype.BFLOAT16, selection=SelectionKind.RANDOM
     )
-    assert (plan.coordinates, plan.wire_dtype, plan.payload) == (30_000, WireDtype.FLOAT16, 60_000)
+    assert (plan.coordinates, plan.wire_dtype, plan.payload) == (30_000, WireDtype.BFLOAT16, 60_000)
     blocking = plan_for_link("rtt=60ms,rate=4mbit", density=0.03, local_steps=2, overlap_steps=0)
     flight_s = 0.06 + 2 * 120_000 / 500_000
     assert blocking.profiles[0].idle_fraction == pytest.approx(flight_s / (flight_s + 0.4), rel=0.05)

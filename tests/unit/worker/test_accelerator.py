@@ -22,6 +22,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
@@ -96,10 +97,10 @@ def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
     worker, size = make_worker(view), view.layout.num_parameters
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, size, WireDtype.FLOAT32)
     zeros, buffer_values = np.zeros(size, np.float32), np.ones(view.layout.buffer_size, np.float32)
+    ones = EncodedVector.from_float32(zeros + 1)
+    update = AggregateUpdate(plan, slice(0, size), zeros, zeros + 1, ones, None, buffer_values, False, False)
     accelerator.waits.clear()
-    worker.communicator.deliver_to_training_thread(
-        [AggregateUpdate(plan, None, zeros, zeros + 1, None, buffer_values, contributed=False, fully_included=False)]
-    )
+    worker.communicator.deliver_to_training_thread([update])
     worker.primary.merge_pending()
     assert worker.primary.round == 1
     view.gather(view.select(None))

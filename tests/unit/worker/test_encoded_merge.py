@@ -14,11 +14,11 @@ from torch import nn
 from loscar._torch.device_decoding import decode_on_device
 from loscar_core.compression import packed_format
 from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.messages import AggregateChunk, Commit, ResyncRequest
 from loscar_core.protocol.transfer_sizes import MemoryLimits
 from loscar_core.worker.effects import SendMessage
-from loscar_core.worker.encoded_vector import EncodedChunk, EncodedVector
 
 QUANTIZED = [dtype for dtype in WireDtype if dtype.itemsize <= 1]
 DECODING_SIZES = replace(SIZES, memory=MemoryLimits())
@@ -52,16 +52,17 @@ def test_torch_decodes_any_codes_of_rotated_groups_like_the_codec(dtype: WireDty
     assert decoded.numpy().tobytes() == decode(payload, dtype, count).tobytes()
 
 
-@pytest.mark.parametrize("dtype", QUANTIZED)
+@pytest.mark.parametrize("dtype", list(WireDtype))
 def test_any_range_of_an_encoded_vector_can_be_added(dtype: WireDtype) -> None:
     values = np.random.default_rng(0).standard_normal(5000, np.float32) ** 3
-    vector, expected = EncodedVector(dtype), np.zeros_like(values)
+    vector, expected = EncodedVector(dtype, values.size), np.zeros_like(values)
     for start, stop in ((3072, 4901), (0, 2048), (2048, 2560)):
-        vector.insert(EncodedChunk(start, stop, encode(values[start:stop], dtype)))
+        vector.insert(start, stop - start, encode(values[start:stop], dtype))
         expected[start:stop] = decode(encode(values[start:stop], dtype), dtype, stop - start)
+    assert vector.decode().tobytes() == expected.tobytes()
     for start, stop in combinations((0, 1, 300, 512, 1537, 2048, 2600, 3073, 4608, 4700, 4901, 5000), 2):
         out = np.ones(stop - start, np.float32)
-        vector.add_to(out, start, -1.0)
+        vector.add_to(out, -1.0, start)
         assert out.tobytes() == (1 - expected[start:stop]).tobytes()
         assert all(start - 512 < chunk.start and chunk.stop < stop + 512 for chunk in vector.chunks_within(start, stop))
 

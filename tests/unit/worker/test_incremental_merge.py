@@ -16,6 +16,7 @@ from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.encoded_vector import EncodedChunk, EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -63,7 +64,13 @@ def make_aggregate(round_: int, size: int, rng: np.random.Generator) -> Aggregat
     plan = RoundPlan(round_, RoundKind.TRAIN, SelectionKind.RANDOM, size, WireDtype.FLOAT32)
     replica, new, sent = rng.integers(-50, 50, (3, size)).astype(np.float32)
     indices = np.sort(rng.choice(SIZE, size, replace=False))
-    return AggregateUpdate(plan, indices, replica, new, sent, None, contributed=False, fully_included=False)
+    aggregate, encoded_sent = (
+        EncodedVector(WireDtype.FLOAT32, size, [EncodedChunk(0, size, values.tobytes())])
+        for values in (new - replica, sent)
+    )
+    return AggregateUpdate(
+        plan, indices, replica, new, aggregate, encoded_sent, None, contributed=False, fully_included=False
+    )
 
 
 @pytest.mark.parametrize("seed", range(25))
@@ -97,7 +104,8 @@ def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) ->
 
 def test_slices_are_small_and_the_round_counts_after_the_last_one() -> None:
     worker, update = Worker(ticking_clock()), make_aggregate(1, SIZE, np.random.default_rng(0))
-    update.new_replica[:] = update.replica + update.sent + 1  # Each coordinate changes by 1.
+    assert update.sent is not None
+    update.new_replica[:] = update.replica + update.sent.decode() + 1  # Each coordinate changes by 1.
     worker.communicator.deliver_to_training_thread([update])
     merged = []
     while worker.primary.round == 0:

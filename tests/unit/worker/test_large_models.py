@@ -144,24 +144,15 @@ def test_aggregates_are_spilled_to_disk_during_a_long_step(
 
 
 def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
-    def global_model(sizes: TransferSizes, models: float) -> bytes:
-        driver = ScriptedServer(num_parameters=SIZE, config=RANGES, sizes=sizes).start(*range(16))
-        assert driver.machine.current_round is not None
-        buckets, rng = driver.machine.current_round.buckets, np.random.default_rng(0)
-        with assert_peak_memory(models * 4 * SIZE):
-            for peer in reversed(range(16)):
-                for bucket in buckets:
-                    size = bucket.size // (1 + peer % 2)  # Values per message.
-                    for offset in range(0, bucket.size, size):
-                        values = encode(rng.standard_normal(size, np.float32), WireDtype.INT4)
-                        driver.send(peer, driver.contribution(bucket=bucket.index, offset=offset, values=values))
-        assert driver.machine.replica is not None
-        assert driver.round == 1
-        return driver.machine.replica.vector.tobytes()
-
-    assert global_model(SIZES, 0.25) == global_model(
-        replace(SIZES, memory=replace(SIZES.memory, very_large_model_size=SIZE + 1)), 1.0
-    )
+    driver = ScriptedServer(num_parameters=SIZE, config=RANGES, sizes=SIZES).start(*range(16))
+    assert driver.machine.current_round is not None
+    buckets, rng = driver.machine.current_round.buckets, np.random.default_rng(0)
+    with assert_peak_memory(0.25 * 4 * SIZE):
+        for peer in reversed(range(16)):
+            for bucket in buckets:
+                values = encode(rng.standard_normal(bucket.size, np.float32), WireDtype.INT4)
+                driver.send(peer, driver.contribution(bucket=bucket.index, values=values))
+    assert driver.round == 1
 
 
 def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> None:

@@ -363,7 +363,9 @@ def test_workers_learn_with_incremental_copies_and_merges() -> None:
         assert copies
         assert copies.num_step_boundaries > 3
         for copy, record in product(copies.values.values(), worker.engine.contribution_log.records.values()):
-            assert copy is None or not np.may_share_memory(copy.values(), record.sent), "it may be sent again"
+            payloads = [np.frombuffer(message.values, np.uint8) for message in record.messages]
+            is_shared = copy is not None and any(np.may_share_memory(copy.values(), sent) for sent in payloads)
+            assert not is_shared, "it may be sent again"
     assert (bench.machine.handler.aggregator.replica.vector - 1 >= 0.9 * learned).all(), "rounds went without progress"
     learned = train(130)
     for worker in bench.workers:
@@ -408,14 +410,9 @@ def test_nothing_is_lost_while_a_gpu_lags_behind_its_host(
 )
 @pytest.mark.slow
 def test_large_model_ends_with_the_mean_progress(
-    density: float | None, local_steps: int | None, very_large_size: int, monkeypatch: pytest.MonkeyPatch
+    density: float | None, local_steps: int | None, very_large_size: int
 ) -> None:
-    """Rounds cover ranges, only a few of which are prefetched, and the final rounds together cover the model.
-
-    Rounding errors in the captured values of a very large model are not lost, whether it is merged per bucket or at
-    once.
-    """
-    monkeypatch.setattr(LoscarSgd, "elementwise", density is None)
+    """Rounds cover ranges, only a few of which are prefetched, and the final rounds together cover the model."""
     config = {"density": density, "local_steps": local_steps, "wire_dtype": WireDtype.FLOAT32, "selection": None}
     bench = InMemoryCluster(
         4,
@@ -431,7 +428,7 @@ def test_large_model_ends_with_the_mean_progress(
         np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, atol=1e-5)
 
 
-def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
+def test_pending_aggregates_of_a_very_large_model_are_merged_without_loss() -> None:
     bench = InMemoryCluster(
         3,
         rounds=200,
@@ -445,13 +442,12 @@ def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
     bench.deliver()
     for worker in [*bench.workers * 3, *quick * 20]:
         bench.step(worker)
-    waiting = {values.dtype for update in slow.mailbox.updates for values in update.values}
-    assert waiting == {torch.bfloat16, torch.float32}, "single averages are bfloat16, and their sums float32"
+    assert len(slow.mailbox.updates) > 16
     bench.finish()
     learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
     assert learned.min() > 10 * STEP_SIZE
     for worker in bench.workers:
-        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, rtol=0.01)
+        np.testing.assert_allclose(worker.flat_model.read_values(), 1 + learned, atol=1e-5)
 
 
 def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:

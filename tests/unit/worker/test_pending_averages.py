@@ -12,6 +12,7 @@ from torch import nn
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.methods.dppf import Dppf
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
@@ -48,7 +49,8 @@ def make_aggregate(round_: int, replica: float, change: float, *, sent: float | 
         indexer,
         old,
         new,
-        sent_values if contributed else None,
+        EncodedVector.from_float32(new - old),
+        EncodedVector.from_float32(sent_values) if contributed else None,
         None,
         contributed=contributed,
         fully_included=contributed,

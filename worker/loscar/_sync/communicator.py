@@ -23,7 +23,6 @@ from loscar._sync.non_finite import NonFiniteGracePeriod
 from loscar._sync.prefetch import Prefetcher, can_prefetch, canonical_round_plan
 from loscar._sync.status import EngineStatus, TrafficCounters
 from loscar._sync.thread_mailbox import (
-    CopyRequest,
     LocalValues,
     Mailbox,
     PendingRound,
@@ -33,15 +32,15 @@ from loscar._sync.thread_mailbox import (
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.host_copy import HostCopy, empty_bfloat16
+from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import NonFiniteError
 from loscar_core.methods import MergeInput, Method, require_selection
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
-from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.global_model_replica import Floats, read_only_view, slice_indexer
+from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.messages import Contribution, WorkerMessage
 from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
@@ -60,16 +59,16 @@ from loscar_core.worker.effects import (
     RunEnded,
     WorkerEffect,
 )
-from loscar_core.worker.encoded_vector import EncodedVector
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 from loscar_proto.system.plugins import load_method
 
 EMPTY_SELECTION = PreparedSelection(0, ())
 EMPTY_ARRAY = np.empty(0, np.float32)
+EMPTY_VECTOR = EncodedVector.from_float32(EMPTY_ARRAY)
 
-MAX_UNMERGED_MODEL_FRACTION = 1 / 6
-"""Fraction of the model for which unmerged round results stay in memory, if the rest may be moved to disk.
+MAX_UNMERGED_MODEL_FRACTION = 1 / 12
+"""Memory of unmerged round results as a fraction of the model in float32, if the rest may be moved to disk.
 
 A worker that is as fast as the fastest one rarely needs more, so mostly a slow step or an evaluation causes spilling.
 """
@@ -92,6 +91,7 @@ class Communicator:
     Attributes:
         mailbox: The work that is queued for the training thread.
         status: The latest published state of the engine. Any thread may read it.
+        array_pool: Provides host memory for the values of rounds, to any thread.
         progress_source: The communicator whose server knows the run's limits. By default, this one.
     """
 
@@ -108,6 +108,7 @@ class Communicator:
     ) -> None:
         self.mailbox = Mailbox(condition)
         self.status = make_status(engine)
+        self.array_pool = engine.array_pool
         self.progress_source = self
         self._engine = engine
         self._flat_model = flat_model
@@ -131,7 +132,7 @@ class Communicator:
         return LoscarSgd() if config is None else load_run_method(config)
 
     @property
-    def prefetch_requests(self) -> Mapping[RoundPlan, CopyRequest]:
+    def prefetch_requests(self) -> Mapping[RoundPlan, PreparedSelection]:
         """The parameters that the training thread should copy after its current step, for each upcoming round."""
         prefetcher = self._prefetcher
         return {} if prefetcher is None else prefetcher.prefetch_requests
@@ -247,7 +248,7 @@ class Communicator:
     def free_global_model(self) -> None:
         """Free this worker's replica. Call this only after the connection has closed."""
         self.mailbox.run_end = None
-        self._awaiting_copies.clear()  # Finishing a copy may read the global model.
+        self._awaiting_copies.clear()  # Their callbacks read the global model.
         self._engine.replica.free_parameters()
 
     def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
@@ -331,7 +332,7 @@ class Communicator:
         engine.builder.script_steps = self._stats.script_steps
         return engine.make_contribution(
             captured.announcement,
-            None if captured.values is None else captured.values.raw_values(),
+            None if captured.values is None else captured.values.values(),
             engine.replica.buffers if captured.buffers is None else captured.buffers.values(),
             captured.local_steps,
             captured.overlap_steps,
@@ -392,7 +393,6 @@ class Communicator:
                 return None
 
     def _prepare_round(self, announcement: RoundOpened) -> PendingRound:
-        engine = self._engine
         plan = announcement.plan
         if self._prefetcher is not None and can_prefetch(plan):
             selection = self._prefetcher.prepare_selection(plan, announcement.indexer)
@@ -400,76 +400,58 @@ class Communicator:
             selection = self._flat_model.select(announcement.indexer)
         # The aggregate of a top-k round has different coordinates than the captured values.
         self._selection_by_round = {} if plan.is_top_k else {plan.round: selection}
-        return PendingRound(announcement, CopyRequest(selection, engine.array_pool, engine.replica_reader(plan)))
+        return PendingRound(announcement, selection)
 
-    def _prepare_aggregate(self, aggregate: AggregateUpdate, now: float) -> PreparedUpdate:
-        round_number = aggregate.plan.round
-        selection = self._selection_by_round.get(round_number) or self._flat_model.select(aggregate.indices)
-        is_own = self._is_own_update(aggregate)  # Merging it would only add rounding errors, and reset newer buffers.
-        update = _without_arrays(replace(aggregate, buffers=None) if is_own else aggregate)
+    def _prepare_aggregate(self, result: AggregateUpdate, now: float) -> PreparedUpdate:
+        """Turn a committed round into the change of the local model."""
+        round_number = result.plan.round
         staged = None if self._prefetcher is None else self._prefetcher.used_values.get(round_number)
-        if terms := self._encoded_merge_terms(aggregate):
-            return PreparedUpdate(update, now, selection, encoded_terms=terms, staged_values=staged)
-        merge = None if is_own else self._compute_merge(aggregate)
+        no_change = PreparedUpdate(_without_arrays(result), now, EMPTY_SELECTION, staged_values=staged)
+        if self._is_own_update(result):  # Merging it would only add rounding errors, and reset newer buffers.
+            return replace(no_change, update=_without_arrays(replace(result, buffers=None)))
+        selection = self._selection_by_round.get(round_number) or self._flat_model.select(result.indices)
+        if self._merges_from_payloads(result):
+            # The sent values come first. If they were all of the worker's progress, its model then equals the global
+            # model before and after the second term, without a rounding error that would count as progress.
+            terms = [] if result.sent is None else [(-1.0, result.sent)]
+            return replace(no_change, selection=selection, encoded_terms=[*terms, (1.0, result.aggregate)])
+        merge = self._compute_merge(result)
         if merge is None:
-            return PreparedUpdate(update, now, EMPTY_SELECTION, staged_values=staged)
+            return no_change
         values = self._flat_model.split_by_segment(selection, merge.values)
-        if merge.keep and self._engine.memory_policy.stages_in_bfloat16:
-            # The rounding error is not lost: it becomes part of the worker's unsent progress.
-            values = [empty_bfloat16(tensor.numel(), self._engine.array_pool).copy_(tensor) for tensor in values]
-        return PreparedUpdate(update, now, selection, values, merge.keep, merge.distance, staged_values=staged)
+        return replace(no_change, selection=selection, values=values, keep=merge.keep, distance=merge.distance)
 
-    def _is_own_update(self, aggregate: AggregateUpdate) -> bool:
+    def _is_own_update(self, result: AggregateUpdate) -> bool:
         """Return whether a round has added exactly the contribution of this worker, which is alone in a split run."""
         status = self.status
         is_alone = status.config is not None and status.config.split_work and not status.has_peers
-        if not is_alone or self.method != LoscarSgd() or aggregate.sent is None or not aggregate.sent.size:
+        if not is_alone or self.method != LoscarSgd() or result.sent is None:
             return False
-        return np.array_equal(aggregate.replica + aggregate.sent, aggregate.new_replica)
+        expected = self.array_pool.copy(result.replica)
+        result.sent.add_to(expected)
+        return np.array_equal(expected, result.new_replica)
 
-    def _encoded_merge_terms(self, aggregate: AggregateUpdate) -> list[tuple[float, EncodedVector]]:
-        """Return the delay-corrected merge as signed payloads to add, or nothing if the round needs another merge.
+    def _merges_from_payloads(self, result: AggregateUpdate) -> bool:
+        """Return whether the merge is `aggregate - sent`, and the training thread adds it best from the payloads."""
+        engine = self._engine
+        is_delay_corrected = self.method == LoscarSgd() and result.plan.kind is not RoundKind.FINAL
+        is_quantized_range = isinstance(result.indices, slice) and result.aggregate.dtype.itemsize <= 1
+        # A low-precision model moves by the difference of two rounded values, which the payloads do not show.
+        is_worthwhile = engine.memory_policy.merges_from_payloads and not engine.builder.rounder.is_needed
+        return is_delay_corrected and is_quantized_range and is_worthwhile
 
-        The sent values come first. If they were all of the worker's progress, its model then equals the global model
-        before and after the second term, without a rounding error that would count as progress.
-        """
-        is_delay_corrected = self.method == LoscarSgd() and aggregate.plan.kind is not RoundKind.FINAL
-        if aggregate.encoded_delta is None or not is_delay_corrected:
-            return []
-        sent = [] if aggregate.encoded_sent is None else [(-1.0, aggregate.encoded_sent)]
-        return [*sent, (1.0, aggregate.encoded_delta)]
-
-    def _compute_merge(self, aggregate: AggregateUpdate) -> Merge | None:
-        """Ask the training method how a round's average changes the local model. None means no change."""
-        pool = self._engine.array_pool
-        new_replica = aggregate.new_replica if aggregate.encoded_delta is None else pool.copy(aggregate.new_replica)
-        if aggregate.plan.kind is RoundKind.FINAL:
+    def _compute_merge(self, result: AggregateUpdate) -> Merge | None:
+        """Ask the training method how a round changes the local model, given decoded values. None means no change."""
+        rounder, pool = self._engine.builder.rounder, self.array_pool
+        new_replica = rounder.round_in_place(result.indices, pool.copy(result.new_replica))
+        if result.plan.kind is RoundKind.FINAL:
             return Merge(new_replica, keep=0.0)
+        replica = read_only_view(rounder.round_in_place(result.indices, result.replica))
+        sent = None if result.sent is None else read_only_view(result.sent.decode(pool.allocate(replica.size)))
+        fraction = replica.size / self._flat_model.total_parameters
         run_status = self.progress_source.status
         progress = run_status.run_progress(run_status.elapsed_s, self._stats.steps) or 0.0
-        fraction = new_replica.size / self._flat_model.total_parameters
-        method = self.method
-        encoded_sent = aggregate.encoded_sent
-        everything = slice(0, new_replica.size)
-
-        def merge_chunk(chunk: slice, sent: Floats | None) -> Merge | None:
-            indexer = slice_indexer(everything if aggregate.indices is None else aggregate.indices, chunk)
-            replica = read_only_view(self._engine.builder.rounder.rounded(indexer, aggregate.replica[chunk]))
-            return method.merge(
-                MergeInput(replica, new_replica[chunk], sent, aggregate.fully_included, fraction, progress=progress)
-            )
-
-        if encoded_sent is None:
-            return merge_chunk(everything, aggregate.sent)
-        if not method.elementwise:
-            return merge_chunk(everything, read_only_view(encoded_sent.decode_into(pool.allocate(new_replica.size))))
-        merge = None
-        for bucket in make_buckets(new_replica.size, sizes=self._engine.sizes):
-            chunk = slice(bucket.start, bucket.stop)
-            merge = merge_chunk(chunk, encoded_sent.decode_into(np.empty(bucket.size, np.float32), bucket.start))
-            if merge is not None:
-                new_replica[chunk] = merge.values
-        return None if merge is None else replace(merge, values=new_replica)
+        return self.method.merge(MergeInput(replica, new_replica, sent, result.fully_included, fraction, progress))
 
 
 class PendingUpdateCompactor:
@@ -494,6 +476,7 @@ class PendingUpdateCompactor:
         if not _is_sweep_aggregate(new.update) or not new.selection.size:
             return new
         num_parameters = self._engine.layout.num_parameters
+        spills = self._engine.memory_policy.spills_to_disk
         sweep_plan = canonical_round_plan(new.update.plan, num_parameters)
         for index in reversed(range(len(self._updates))):
             old = self._updates[index]
@@ -501,12 +484,12 @@ class PendingUpdateCompactor:
                 break  # This update may change the same coordinates, so the order matters.
             if old.selection.size and canonical_round_plan(old.update.plan, num_parameters) == sweep_plan:
                 self._updates[index] = replace(old, selection=EMPTY_SELECTION, values=(), encoded_terms=())
-                # A bfloat16 sum stops growing at 256 times its terms, and the worker would send the error as progress.
-                totals = self._as_float32(old)
+                is_small = spills and bool(old.encoded_terms)  # Decoded, it would exceed its share of the memory.
+                totals = [self._copy_to_file(values) if is_small else values for values in old.iter_values()]
                 for total, values in zip(totals, new.iter_values(), strict=True):
                     torch.add(values, total, alpha=new.keep, out=total)
                 return replace(new, values=totals, encoded_terms=(), keep=old.keep * new.keep)
-        return self._spill_if_full(new) if self._engine.memory_policy.spills_to_disk else new
+        return self._spill_if_full(new) if spills else new
 
     @property
     def _max_values_in_memory(self) -> int:
@@ -516,24 +499,16 @@ class PendingUpdateCompactor:
         if sum(map(_backlog_size, (*self._updates, new))) <= self._max_values_in_memory:
             self._free_file_space = EMPTY_ARRAY
             return new
-        spilled = [self._copy_to_file(values, values.dtype) for values in new.iter_values()]
+        spilled = [self._copy_to_file(values) for values in new.iter_values()]
         return replace(new, values=spilled, encoded_terms=())
 
-    def _as_float32(self, update: PreparedUpdate) -> list[torch.Tensor]:
-        """Return an update's values in float32. If that takes more memory than it may have, they are in a file."""
-        is_float32 = not update.encoded_terms and all(values.dtype is torch.float32 for values in update.values)
-        if is_float32 or not self._engine.memory_policy.spills_to_disk:
-            return [values.float() for values in update.iter_values()]
-        return [self._copy_to_file(values, torch.float32) for values in update.iter_values()]
-
-    def _copy_to_file(self, values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        """Return a copy of a flat tensor that is backed by a memory-mapped file."""
-        num_floats = (values.numel() * dtype.itemsize + 3) // 4
-        if self._free_file_space.size < num_floats:
-            file_size = max(num_floats, self._max_values_in_memory // 2)
+    def _copy_to_file(self, values: torch.Tensor) -> torch.Tensor:
+        """Return a copy of a flat float32 tensor that is backed by a memory-mapped file."""
+        if self._free_file_space.size < len(values):
+            file_size = max(len(values), self._max_values_in_memory)
             self._free_file_space = self._engine.array_pool.allocate_on_disk(file_size)
-        storage, self._free_file_space = np.split(self._free_file_space, [num_floats])
-        return torch.from_numpy(storage).view(dtype)[: values.numel()].copy_(values)
+        storage, self._free_file_space = np.split(self._free_file_space, [len(values)])
+        return torch.from_numpy(storage).copy_(values)
 
 
 def make_status(engine: WorkerStateMachine) -> EngineStatus:
@@ -564,23 +539,16 @@ def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
     """Return a copy of an update that no longer references its large arrays."""
     if isinstance(update, CatchUpUpdate):
         return replace(update, indices=None, replica=EMPTY_ARRAY, new_replica=EMPTY_ARRAY)
-    sent = None if update.sent is None else EMPTY_ARRAY
+    sent = None if update.sent is None else EMPTY_VECTOR
     return replace(
-        update,
-        indices=None,
-        replica=EMPTY_ARRAY,
-        new_replica=EMPTY_ARRAY,
-        sent=sent,
-        encoded_sent=None,
-        encoded_delta=None,
+        update, indices=slice(0, 0), replica=EMPTY_ARRAY, new_replica=EMPTY_ARRAY, aggregate=EMPTY_VECTOR, sent=sent
     )
 
 
 def _backlog_size(prepared: PreparedUpdate) -> float:
-    """Return the number of bfloat16 values that take as much memory as a queued update."""
-    if prepared.encoded_terms and isinstance(prepared.update, AggregateUpdate):
-        return prepared.selection.size * prepared.update.plan.wire_dtype.itemsize  # It holds two payloads.
-    return prepared.selection.size
+    """Return the number of float32 values that take as much memory as a queued update."""
+    itemsize = sum(vector.dtype.itemsize for _, vector in prepared.encoded_terms) or 4
+    return prepared.selection.size * itemsize / 4
 
 
 def _is_sweep_aggregate(update: ModelUpdate) -> TypeGuard[AggregateUpdate]:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
-from loscar._sync.thread_mailbox import CopyRequest, LocalValues, PendingRound, StagedValues
+from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import PreparedSelection
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan
@@ -112,7 +112,7 @@ class Prefetcher:
         call_later: Callable[[float, Callable[[], None]], object],
         sync_interval_s: float | None,
     ) -> None:
-        self.prefetch_requests: dict[RoundPlan, CopyRequest] = {}
+        self.prefetch_requests: dict[RoundPlan, PreparedSelection] = {}
         self.used_values: dict[int, StagedValues] = {}
         self._engine = engine
         self._flat_model = flat_model
@@ -219,13 +219,14 @@ class Prefetcher:
         plan = canonical_round_plan(announcement.plan, self._num_parameters)
         missed_plans = [missed.plan for missed in self._missed_updates]
         is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in missed_plans)
-        if is_outdated or plan not in staged.values:
+        copies = staged.values.copy()  # The training thread may remove entries at any time.
+        if is_outdated or plan not in copies:
             return
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
         self._awaiting_copy = None
         self.used_values[announcement.plan.round] = replace(staged, values={})
         # If these coordinates were in a round since the copy was made, the copy holds no new progress.
-        values = None if plan in missed_plans else staged.values[plan]
+        values = None if plan in missed_plans else copies[plan]
         staged.values[plan] = None  # The contribution takes over the memory.
         local_steps = staged.steps - previous_steps
         captured = LocalValues(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
@@ -243,9 +244,6 @@ class Prefetcher:
             )
         first = 1 if self._awaiting_copy is None else 0
         plans = [canonical_round_plan(plan, num_parameters, offset) for offset in range(first, rounds_ahead + 1)]
-        self.prefetch_requests = {
-            key: CopyRequest(self.prepare_selection(key), engine.array_pool, engine.replica_reader(key))
-            for key in plans
-        }
+        self.prefetch_requests = {key: self.prepare_selection(key) for key in plans}
         if limits_prefetch:  # Otherwise the selections of a full sweep stay cached.
-            self._selections = {key: request.selection for key, request in self.prefetch_requests.items()}
+            self._selections = dict(self.prefetch_requests)

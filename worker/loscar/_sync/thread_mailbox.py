@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -15,28 +15,10 @@ from torch import Tensor
 from loscar._torch.device_decoding import add_encoded
 from loscar._torch.host_copy import HostCopy, round_to_dtype
 from loscar._torch.indexing import PreparedSelection, copy_to_device
-from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import LoscarError, SessionFailedError
-from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.effects import ModelUpdate, RoundOpened, RunEnded
-from loscar_core.worker.encoded_vector import EncodedVector
-
-
-@dataclass(frozen=True, slots=True)
-class CopyRequest:
-    """Everything that the training thread needs to copy one round's coordinates out of the model.
-
-    Attributes:
-        selection: The coordinates to copy.
-        array_pool: Provides the host memory for the copy.
-        read_replica: Returns the global model's values for a slice of the selection. If given, only the difference to
-            these values is copied, in bfloat16. If None, the model's values are copied as they are.
-    """
-
-    selection: PreparedSelection
-    array_pool: ArrayPool
-    read_replica: Callable[[slice], Floats] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +26,7 @@ class PendingRound:
     """An open round that waits for the training thread to copy the parameters that it averages."""
 
     announcement: RoundOpened
-    request: CopyRequest
+    selection: PreparedSelection
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +63,7 @@ class StagedValues:
 
     Attributes:
         values: The copies, keyed by the earliest round with the same coordinates. An entry is None once it was sent.
+            The training thread removes entries that it is about to copy again.
         buffers: The model's buffers, float32.
         num_merged: Number of updates that the model had merged when copying began.
         steps: Total number of optimizer steps taken.
@@ -110,8 +93,7 @@ class PreparedUpdate:
         update: The protocol's description of the update, usually with its arrays removed.
         ready_s: Time at which the update was prepared, on the session's clock.
         selection: The coordinates that the update changes.
-        values: One host tensor for each segment of the selection. The dtype is float32, or bfloat16 for a
-            round's result if the worker saves memory.
+        values: One float32 host tensor for each segment of the selection.
         keep: Factor for the model's current values.
         distance: Distance between the model and the average after the merge, if the method reports it.
         old_replica: For a catch-up on missed rounds, the previous values of the global model. `values` then holds the

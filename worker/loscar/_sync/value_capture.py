@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from itertools import islice
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.thread_mailbox import CopyRequest, LocalValues, PendingRound, StagedValues
+from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
+from loscar._torch.indexing import PreparedSelection
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.sync_schedule import SyncSchedule
 
@@ -25,6 +27,7 @@ class ValueCapturer:
         self._deadline_s = 0.0  # At which that prefetch must pause.
         self._has_fresh_buffers = False  # Whether a step has changed the buffers since they were last copied.
         self._saved_buffers: HostCopy | None = None
+        self._copies: dict[RoundPlan, HostCopy | None] = {}  # Of the last prefetch.
 
     def on_step(self) -> None:
         self._has_fresh_buffers = True
@@ -46,12 +49,9 @@ class ValueCapturer:
 
     def capture(self, pending: PendingRound, schedule: SyncSchedule) -> None:
         """Copy the buffers and the parameters that the open round averages, and hand them to the I/O thread."""
-        values, copying = self._start_copy(pending.request, lambda: False)
-        for _ in copying:
-            pass
         captured = LocalValues(
             pending.announcement,
-            values=values,
+            values=self._flat_model.gather(pending.selection, self._communicator.array_pool),
             buffers=self._take_buffers(),
             local_steps=schedule.steps_since_merge,
             overlap_steps=schedule.last_overlap_steps,
@@ -77,7 +77,7 @@ class ValueCapturer:
         self._prefetch_in_progress = None
 
     def _copy_incrementally(
-        self, requests: Mapping[RoundPlan, CopyRequest], num_merged: int, schedule: SyncSchedule
+        self, requests: Mapping[RoundPlan, PreparedSelection], num_merged: int, schedule: SyncSchedule
     ) -> Iterator[None]:
         """Copy the parameters of upcoming rounds for the I/O thread. Yield whenever the loop should take a step.
 
@@ -88,14 +88,19 @@ class ValueCapturer:
         def is_past_deadline() -> bool:
             return self._stats.clock() >= self._deadline_s
 
-        copies: dict[RoundPlan, HostCopy | None] = {}
-        for plan, request in requests.items():
-            if copies and is_past_deadline():
+        # Reuse the memory of the copies that no round has taken. Only the next round may need its copy meanwhile.
+        for plan in self._copies.keys() - islice(requests, 1):
+            del self._copies[plan]
+        self._copies = {}
+        for plan, selection in requests.items():
+            if self._copies and is_past_deadline():
                 break
-            copies[plan], copying = self._start_copy(request, lambda: len(requests) == 1 and is_past_deadline())
-            yield from copying
+            self._copies[plan] = copy = HostCopy(selection.size, self._communicator.array_pool)
+            yield from self._flat_model.gather_incrementally(
+                selection, copy, lambda: len(requests) == 1 and is_past_deadline()
+            )
         staged = StagedValues(
-            values=copies,
+            values=self._copies,
             buffers=self._take_buffers(),
             num_merged=num_merged,
             steps=self._stats.steps,
@@ -105,11 +110,6 @@ class ValueCapturer:
             samples_per_step=self._stats.samples_per_step,
         )
         self._communicator.submit_staged_values(staged)
-
-    def _start_copy(self, request: CopyRequest, should_pause: Callable[[], bool]) -> tuple[HostCopy, Iterator[None]]:
-        """Return an empty copy for a round's values, and an iterator that fills it and yields if `should_pause`."""
-        copy = HostCopy(request.selection.size, request.array_pool, request.read_replica)
-        return copy, self._flat_model.gather_incrementally(request.selection, copy, should_pause)
 
     def _take_buffers(self) -> HostCopy:
         """Return a host copy of the model's buffers as the last optimizer step left them."""

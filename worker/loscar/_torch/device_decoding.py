@@ -15,24 +15,25 @@ from torch import Tensor
 from loscar._torch.indexing import GPU_DEVICE_TYPES, copy_to_device
 from loscar_core.compression import packed_format
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, Payload, WireDtype, payload_size
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.compression.packed import PackedCodec, RotatingCodec, is_rotated
 from loscar_core.units import ceil_div
-from loscar_core.worker.encoded_vector import EncodedVector
 
 
 def add_encoded(out: Tensor, vector: EncodedVector, start: int, sign: float) -> None:
     """Add `sign` (1 or -1) times the values of `vector` from position `start` on to `out`, a flat float32 tensor."""
     stop = start + out.numel()
     if out.is_cpu:
-        vector.add_to(out.numpy(), start, sign)
+        vector.add_to(out.numpy(), sign, start)
     elif out.device.type in GPU_DEVICE_TYPES:
         for chunk in vector.chunks_within(start, stop):
             first, last = max(start, chunk.start), min(stop, chunk.stop)
             values = decode_on_device(chunk.payload, vector.dtype, chunk.stop - chunk.start, out.device)
             out[first - start : last - start].add_(values[first - chunk.start : last - chunk.start], alpha=sign)
     else:  # Other devices may lack the integer operations, or compile a new graph for each size of a payload.
-        decoded = vector.decode_into(np.empty(out.numel(), np.float32), start)
-        out.add_(copy_to_device(torch.from_numpy(decoded), out.device), alpha=sign)
+        decoded = np.zeros(out.numel(), np.float32)
+        vector.add_to(decoded, sign, start)
+        out.add_(copy_to_device(torch.from_numpy(decoded), out.device))
 
 
 def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: torch.device) -> Tensor:

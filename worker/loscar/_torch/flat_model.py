@@ -283,9 +283,7 @@ class FlatModel:
         self.reattach_parameters()
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
-            for chunk in iter_index_chunks(
-                storage, segment, self._sizes.gather_block_size, in_place=out.subtracts_replica
-            ):
+            for chunk in iter_index_chunks(storage, segment, self._sizes.gather_block_size, in_place=True):
                 if (number or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()

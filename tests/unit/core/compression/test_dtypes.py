@@ -6,7 +6,6 @@ import itertools
 import math
 import struct
 import warnings
-from typing import Any
 
 import numpy as np
 import pytest
@@ -15,11 +14,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from loscar_core.compression.codecs import round_to_half_precision
 from loscar_core.compression.dtypes import (
     QUANTIZATION_BLOCK_SIZE,
     WireDtype,
     decode,
-    decode_into,
     encode,
     payload_size,
     require_finite,
@@ -59,7 +58,6 @@ def random_finite_bits(count: int, seed: int) -> NDArray[np.float32]:
         (WireDtype.INT4, 0.5, [0, 3, 264, 267]),
         (WireDtype.FLOAT32, 4, [0, 4, 2048, 2052]),
         (WireDtype.BFLOAT16, 2, [0, 2, 1024, 1026]),
-        (WireDtype.FLOAT16, 2, [0, 2, 1024, 1026]),
         (WireDtype.INT8, 1, [0, 5, 516, 521]),
     ],
 )
@@ -104,11 +102,11 @@ def test_round_trip_is_finite_and_identical_for_all_decoders(
     assert decoded.shape == array.shape
     assert np.isfinite(decoded).all()
     out = np.full(array.size, np.nan, dtype=np.float32)
-    decode_into(payload, dtype, out)
+    dtype.codec.decode(payload, out)
     assert out.tobytes() == decoded.tobytes()
     view = memoryview(bytearray(b"x" + payload))[1:]
     assert decode(view, dtype, array.size).tobytes() == decoded.tobytes()
-    if dtype in (WireDtype.FLOAT32, WireDtype.BFLOAT16, WireDtype.FLOAT16):
+    if dtype in (WireDtype.FLOAT32, WireDtype.BFLOAT16):
         assert round_trip(decoded, dtype).tobytes() == decoded.tobytes()
 
 
@@ -145,23 +143,11 @@ def test_encode_rejects_wrong_dtype_or_shape(dtype: WireDtype, values: NDArray[n
 @pytest.mark.parametrize("dtype", list(WireDtype))
 @pytest.mark.parametrize("change", [-1, 1])
 def test_decode_rejects_wrong_payload_length(dtype: WireDtype, change: int) -> None:
-    payload = encode(np.ones(600, dtype=np.float32), dtype)
+    payload = bytes(encode(np.ones(600, dtype=np.float32), dtype))
     wrong = payload[:-1] if change < 0 else payload + b"\0"
     for data in (wrong, memoryview(wrong)):
         with pytest.raises(MalformedMessageError, match="bytes"):
             decode(data, dtype, 600)
-        with pytest.raises(MalformedMessageError, match="bytes"):
-            decode_into(data, dtype, np.empty(600, dtype=np.float32))
-
-
-def test_decode_into_rejects_unsuitable_output_arrays() -> None:
-    payload = encode(np.ones(4, dtype=np.float32), WireDtype.FLOAT32)
-    frozen = np.empty(4, dtype=np.float32)
-    frozen.flags.writeable = False
-    wide: NDArray[Any] = np.empty(4)
-    for out in (np.empty(8, dtype=np.float32)[::2], frozen, wide, np.empty((2, 2), dtype=np.float32)):
-        with pytest.raises(MalformedMessageError):
-            decode_into(payload, WireDtype.FLOAT32, out)
 
 
 @pytest.mark.parametrize(
@@ -171,8 +157,6 @@ def test_decode_into_rejects_unsuitable_output_arrays() -> None:
         (WireDtype.FLOAT32, struct.pack("<2f", math.inf, -math.inf)),
         (WireDtype.BFLOAT16, struct.pack("<2H", 0x3F80, 0x7F80)),
         (WireDtype.BFLOAT16, struct.pack("<2H", 0x3F80, 0xFFC1)),
-        (WireDtype.FLOAT16, struct.pack("<2H", 0x3C00, 0xFC00)),
-        (WireDtype.FLOAT16, struct.pack("<2H", 0x3C00, 0x7E00)),
         (WireDtype.INT4, struct.pack("<HB", 0x7FC0, 0x21)),
         (WireDtype.INT4, struct.pack("<HB", 0x7F80, 0x88)),
         (WireDtype.INT4, struct.pack("<HB", 0x7E13, 0x88)),  # 7 times this scale overflows
@@ -188,8 +172,6 @@ def test_decode_into_rejects_unsuitable_output_arrays() -> None:
 def test_decode_rejects_non_finite_values(dtype: WireDtype, payload: bytes) -> None:
     with pytest.raises(NonFiniteError):
         decode(payload, dtype, 2)
-    with pytest.raises(NonFiniteError):
-        decode_into(payload, dtype, np.empty(2, dtype=np.float32))
 
 
 # --- float32
@@ -229,14 +211,8 @@ def test_float16_rounds_to_even_and_saturates() -> None:
     expected = floats(1.0, 1.0, 1 + 2**-9, 65504, 65504, 65504, -65504, 65504, 0, 2**-24)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        decoded = round_trip(values, WireDtype.FLOAT16)
+        decoded = round_to_half_precision(values, "float16")
     assert decoded.tobytes() == expected.tobytes()
-
-
-@settings(max_examples=50, deadline=None)
-@given(value=st.floats(-60000, 60000, width=32))
-def test_float16_agrees_with_the_standard_library(value: float) -> None:
-    assert encode(floats(value), WireDtype.FLOAT16) == struct.pack("<e", value)
 
 
 # --- int8

@@ -5,14 +5,15 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.compression.dtypes import WireDtype, block_norms, decode, encode
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import DivergedError
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, BucketWeights, aggregate, block_norms
+from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, BucketWeights, aggregate
 from loscar_core.server.config import ServerLimits
 
 SIZE = 3000
@@ -55,7 +56,9 @@ def test_commit_gives_the_bits_of_the_decoded_computation_and_nothing_changes_be
 
     accumulator.commit(1, list(SLOTS.values()))
     norms = [block_norms(values, wire_dtype) for values in sent]
-    exact = aggregate(WEIGHTS, sent, SIZE, norms) + expected_residual[accumulator.indexer]
+    exact = (
+        aggregate(WEIGHTS, map(EncodedVector.from_float32, sent), SIZE, norms) + expected_residual[accumulator.indexer]
+    )
     rounded = decode(encode(exact, wire_dtype), wire_dtype, SIZE)
     expected_vector[accumulator.indexer] += rounded
     expected_residual[accumulator.indexer] = exact - rounded
@@ -63,7 +66,7 @@ def test_commit_gives_the_bits_of_the_decoded_computation_and_nothing_changes_be
     assert residual.tobytes() == expected_residual.tobytes()
 
 
-@pytest.mark.parametrize("wire_dtype", [dtype for dtype in WireDtype if dtype is not WireDtype.FLOAT16])
+@pytest.mark.parametrize("wire_dtype", list(WireDtype))
 def test_huge_contribution_is_rejected_on_arrival_and_leaves_no_trace(wire_dtype: WireDtype) -> None:
     accumulator, _, _ = make_round(wire_dtype)
     with pytest.raises(DivergedError):

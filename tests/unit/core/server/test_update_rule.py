@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from scripted_server import ScriptedServer
 
-from loscar_core.compression.dtypes import WireDtype, encode
+from loscar_core.compression.dtypes import WireDtype, block_norms, encode
 from loscar_core.protocol.config import Aggregation
-from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, block_norms
+from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
 
 EAST, NORTH, ZERO = (np.array(direction, np.float32) for direction in ([3, 0], [0, 3], [0, 0]))
 ORTHOGONAL_SCALE = 2 ** (EXTRAPOLATION_EXPONENT / 2)

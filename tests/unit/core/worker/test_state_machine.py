@@ -193,20 +193,3 @@ def test_all_zero_parameter_buckets_are_sent_without_values(dtype: WireDtype) ->
     for wrong in (record.messages[:1] * 2, [replace(record.messages[0], bucket=3)]):
         with pytest.raises(MalformedMessageError):
             make_worker_round(plan, 1, 9, 2, SMALL).restore_record(wrong)
-
-
-@pytest.mark.parametrize("dtype", WireDtype)
-def test_progress_in_bfloat16_is_sent_as_in_float32(dtype: WireDtype) -> None:
-    """The sent bfloat16 values are decoded from the messages, so the worker keeps no copy of them."""
-    bfloat16_bits = np.random.default_rng(3).normal(size=40).astype(np.float32).view(np.uint32) >> 16
-    bfloat16_bits[6:9] = 0  # This bucket has no progress.
-    exact = (bfloat16_bits << 16).view(np.float32)
-    plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.ALL, 40, dtype)
-    from_float32, from_bfloat16 = (
-        make_worker_round(plan, 1, 40, 0, SMALL).contribute(delta, None, message_bytes=1)
-        for delta in (exact, bfloat16_bits.astype(np.uint16))
-    )
-    assert from_bfloat16.cached_values is None
-    assert from_bfloat16.messages == from_float32.messages
-    np.testing.assert_array_equal(from_bfloat16.sent, from_float32.sent)
-    np.testing.assert_array_equal(from_bfloat16.values_of_buckets(0b101), from_float32.values_of_buckets(0b101))
