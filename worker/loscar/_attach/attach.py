@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
@@ -31,6 +32,7 @@ from loscar._attach.model_discovery import (
     is_in_open_session,
     live_instances,
     record_optimizer_order,
+    single_search,
     trainable_parameters,
 )
 from loscar._attach.schedule_check import ScheduleCutOffCheck
@@ -227,8 +229,12 @@ class AttachContext:
         session.register_optimizer(optimizer)
 
     def _join(self, optimizer: Optimizer) -> None:
-        """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
         gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
+        with single_search(torch.nn.Module, Optimizer, LRScheduler, Session, *_tokenizer_classes()):
+            self._join_with_live_objects(optimizer)
+
+    def _join_with_live_objects(self, optimizer: Optimizer) -> None:
+        """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
         others = _group_with_live_optimizers(optimizer)
         if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(
@@ -275,9 +281,13 @@ class AttachContext:
 
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
-        module = sys.modules.get("transformers.tokenization_utils_base")
-        tokenizers = [] if module is None else live_instances(module.PreTrainedTokenizerBase)
+        tokenizers = [tokenizer for cls in _tokenizer_classes() for tokenizer in live_instances(cls)]
         return dataset_metadata(self._data.latest) | tokenizer_metadata(tokenizers)
+
+
+def _tokenizer_classes() -> list[type[Any]]:
+    module = sys.modules.get("transformers.tokenization_utils_base")
+    return [] if module is None else [module.PreTrainedTokenizerBase]
 
 
 def _group_with_live_optimizers(optimizer: Optimizer) -> list[Optimizer]:

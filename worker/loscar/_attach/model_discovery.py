@@ -5,8 +5,9 @@ from __future__ import annotations
 import gc
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import wraps
-from itertools import chain, count, pairwise
+from itertools import chain, compress, count, pairwise, starmap, tee
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -24,6 +25,7 @@ T = TypeVar("T")
 
 _creation_index: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
 _creation_counter = count()
+_search_result: ContextVar[tuple[tuple[type, ...], Sequence[Any]]] = ContextVar("search_result", default=((), ()))
 
 
 @contextmanager
@@ -48,19 +50,44 @@ def subclasses_of(cls: type) -> set[type]:
     return {cls}.union(*map(subclasses_of, type.__subclasses__(cls)))
 
 
-def live_instances(cls: type[T]) -> list[T]:
-    """Return all instances of `cls`, which must be defined in Python, in this process.
+def _iter_tracked_objects(classes: Iterable[type]) -> Iterator[Any]:
+    """Return an iterator over the objects of these exact types that runs no Python code, and starts when it is read.
 
-    Such instances refer to their class. A list of all objects would also hold the tuples that other threads are still
-    building, which makes those threads fail.
+    The list of all objects also holds the tuples that other threads are still building, which makes those threads
+    fail. No other thread can run while `list` reads this iterator. `gc.get_referrers` is safe too, but it takes ten
+    times as long for the hundreds of subclasses of `nn.Module`.
     """
-    classes = subclasses_of(cls)
+    class_ids = set(map(id, classes))
+    objects, copies = tee(chain.from_iterable(starmap(gc.get_objects, [()])))
+    return compress(objects, map(class_ids.__contains__, map(id, map(type, copies))))
+
+
+def _search(classes: set[type]) -> list[Any]:
     num_frozen = gc.get_freeze_count()  # The search omits frozen objects.
     gc.unfreeze()
-    instances = [obj for obj in gc.get_referrers(*classes) if type(obj) in classes]
+    instances = list(_iter_tracked_objects(classes))
     if num_frozen:
         gc.freeze()
     return instances
+
+
+@contextmanager
+def single_search(*bases: type) -> Iterator[None]:
+    """Within this block, let `live_instances` answer for these classes from one search, which is made on entry."""
+    classes = set(chain.from_iterable(map(subclasses_of, bases)))
+    token = _search_result.set((bases, _search(classes)))
+    try:
+        yield
+    finally:
+        _search_result.reset(token)
+
+
+def live_instances(cls: type[T]) -> list[T]:
+    """Return all instances of `cls` in this process. A search takes a tenth of a second or more."""
+    bases, instances = _search_result.get()
+    if not issubclass(cls, bases):
+        return _search(subclasses_of(cls))
+    return [instance for instance in instances if issubclass(type(instance), cls)]
 
 
 def is_in_open_session(session: Session, optimizer: Optimizer) -> bool:

@@ -40,6 +40,14 @@ _Generator = tuple[Callable[[], Any], Callable[[Any], object]]
 """The functions that get and set the state of a random number generator."""
 
 
+def _get_numpy_state() -> dict[str, Any]:
+    """Return the state of NumPy's global generator, in the form that `np.random.set_state` reads fastest."""
+    state = np.random.get_state(legacy=False)
+    if state["bit_generator"] == "MT19937":
+        state["state"]["key"] = state["state"]["key"].tolist()  # NumPy reads an array's 624 words 50 times slower.
+    return state
+
+
 class _SwappedStates:
     """A context that exchanges the states of some generators with its own. Nesting it restores the outer states."""
 
@@ -77,10 +85,7 @@ class OwnRandomNumbers(_SwappedStates):
     def __init__(self, seed: int, device: torch.device) -> None:
         numpy_generator = type(np.random.get_bit_generator())(seed)  # type: ignore[attr-defined]
         super().__init__(
-            [
-                (random.getstate, random.setstate),
-                (functools.partial(np.random.get_state, legacy=False), np.random.set_state),
-            ],
+            [(random.getstate, random.setstate), (_get_numpy_state, np.random.set_state)],
             [random.Random(seed).getstate(), np.random.RandomState(numpy_generator).get_state(legacy=False)],
         )
         generators = [torch.default_generator, *(torch.cuda.default_generators if device.type == "cuda" else ())]
