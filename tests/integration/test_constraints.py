@@ -13,6 +13,7 @@ from processes import Processes
 from torch import Tensor, nn
 
 import loscar
+from loscar._torch.patches import Patches
 from loscar._torch.weight_constraints import WeightConstraints
 
 pytestmark = pytest.mark.timeout(100)
@@ -126,11 +127,12 @@ def test_reading_or_copying_weights_is_not_taken_for_an_edit() -> None:
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     constraints = WeightConstraints(list(model.parameters()), lambda stepped: stepped is optimizer)
-    constraints.start(None, expects_session_step=True)
+    patches = Patches()
+    constraints.watch(patches, None, expects_session_step=True)
     optimizer.step()
     average = deepcopy(model)
     average.weight.data.lerp_(model.weight.data, 0.1)
     constraints.on_session_step()
-    constraints.close()
+    patches.close()
     assert constraints.edited_after is None
     assert {type(parameter) for parameter in (*model.parameters(), *average.parameters())} == {nn.Parameter}

@@ -17,6 +17,7 @@ import loscar
 from loscar._attach.model_discovery import find_model, record_optimizer_order
 from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
 
@@ -113,7 +114,8 @@ def test_tensors_outside_modules_follow_the_model_in_the_order_of_their_optimize
     model, target = nn.Linear(3, 1), nn.Linear(3, 1)
     nn.init.zeros_(target.bias)  # Equal constants do not make a tensor a copy of this untrained parameter.
     first, second = torch.zeros(1, requires_grad=True), nn.Parameter(torch.zeros(1))
-    with record_optimizer_order():
+    with Patches() as patches:
+        record_optimizer_order(patches)
         optimizers = [SGD([first]), SGD([second]), SGD(model.parameters())]
     for order in (optimizers, optimizers[::-1]):
         found = find_model(order)

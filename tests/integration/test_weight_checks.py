@@ -19,6 +19,7 @@ import loscar
 from loscar._torch.final_weights_check import EDIT_CHECK_INTERVAL
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
+from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
 pytestmark = pytest.mark.timeout(100)
@@ -87,14 +88,12 @@ def train_toward_other_values(make: MakeOptimizer, *, has_untrained_parameter: b
         model.untrained = nn.Parameter(torch.zeros(100))  # The largest parameter is examined first.
     flat, optimizer = FlatModel(model), make([model.weight])
     check = MergeCheck(flat)
-    check.register_hooks()
-    try:
+    with Patches() as patches:
+        check.watch(patches)
         for steps in range(1, 200):
             take_step(optimizer, (model.weight - 1).square().sum() / 2)
             with check.observe_merges(steps):
                 flat.update_values(flat.select(None), lambda live, *_: (live - 1) / 2)
-    finally:
-        check.close()
     return model.weight.detach()
 
 

@@ -28,8 +28,8 @@ from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import model_metadata
+from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.private_api import check_private_api
-from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -255,9 +255,8 @@ def join(
         group = resolve_process_group(model, process_group)
         settings = {**model_metadata(model), **(metadata or {})}
         flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
-        flat_model.shadow_weights.register_hooks()
         ranks = None if group is None else RankBroadcast(group, flat_model, network.connect_timeout_s)
-        session = Session(flat_model, ranks, make_servers, overrides, state_dict)
+        session = Session(flat_model, ranks, make_servers, overrides, state_dict, optimizer, project)
     except BaseException:
         if name is None:
             del _default_names[servers_key, worker_name]
@@ -268,10 +267,6 @@ def join(
         for argument, given, saved in (("name", name, session.name), ("slot", slot, session.slot)):
             if given not in (None, saved):
                 log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
-    if optimizer is not None:
-        flat_model.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # It may be about to take a step.
-        session.register_optimizer(optimizer)
-    flat_model.constraints.start(project, expects_session_step=optimizer is None)
     flat_model.constraints.apply()
     if tune_allocator:
         tune_malloc_for_training()
@@ -286,7 +281,7 @@ def _check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
             "leave out optimizer=, and call session.step() after each step"
         )
     parameters = {id(p) for p in model.parameters()}
-    trained = [p for group in optimizer.param_groups for p in group["params"]]
+    trained = parameters_of(optimizer)
     if not any(id(p) in parameters for p in trained):
         reject_master_weights(trained, [model], (p for p in model.parameters() if p.requires_grad))
         raise ConfigError(f"{class_name} trains no parameter of this model").with_hint(

@@ -40,9 +40,9 @@ from loscar._torch.final_weights_check import FinalWeightsCheck
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver, EditObserver, find_enlargement
 from loscar._torch.merge_check import MergeCheck
-from loscar._torch.optimizer_hooks import post_step_hook
+from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
-from loscar._torch.validation import ValidationObserver
+from loscar._torch.validation import watch_validation
 from loscar.data import AssignedBatchSampler, make_dataset_spec
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import (
@@ -140,6 +140,8 @@ class Session:
         make_servers: Callable[[], ServerGroup],
         overrides: SyncScheduleOverrides,
         state_dict: Mapping[str, Any] | None,
+        optimizer: Optimizer | None,
+        project: Callable[[], object] | None,
     ) -> None:
         self.closed = False
         self.layout = flat_model.layout
@@ -159,9 +161,8 @@ class Session:
         self._holds_global_model = False
         self._warned_about_late_steps = False
         self._backward_losses = BackwardLossObserver()
-        self._validation = ValidationObserver(self._report_validation_loss)
+        self._patches = Patches()
         self._reported_loss_step = -math.inf
-        self._edits = EditObserver(flat_model.parameters, flat_model.shadow_weights.trains_model, self._on_edit)
         self._warned_about_samples = False
 
         def join() -> None:
@@ -182,15 +183,26 @@ class Session:
         # This also keeps the session and its optimizer hook alive if the caller drops the result of `join`. Exit
         # handlers run in reverse order, so this one runs before the I/O thread stops.
         atexit.register(self._disconnect)
+        self._watch_loop(optimizer, project)
+
+    def _watch_loop(self, optimizer: Optimizer | None, project: Callable[[], object] | None) -> None:
+        """Start all observers of the training loop. They see each optimizer step in this order."""
+        model, patches = self._flat_model, self._patches
+        model.shadow_weights.watch(patches)
         if self.internals.servers is not None:
-            self._backward_losses.start()
-            self._validation.start()
-            self._edits.start()
-        self._merge_check.register_hooks()
-        self._final_weights_check.register_hooks()
-        post_step_hook.add_listener(self._step_counter.on_optimizer_step)
-        if self.internals.servers is not None and not (self.finished or self.status.splits_work):
-            self._samples.start_observing()
+            self._backward_losses.watch(patches)
+            watch_validation(patches, self._report_validation_loss)
+            EditObserver(model.parameters, model.shadow_weights.trains_model, self._on_edit).watch(patches)
+            patches.callback(self._samples.stop_observing)
+            if not (self.finished or self.status.splits_work):
+                self._samples.start_observing()
+        self._merge_check.watch(patches)
+        self._final_weights_check.watch(patches)
+        patches.after_step(self._step_counter.on_optimizer_step)
+        model.constraints.watch(patches, project, expects_session_step=optimizer is None)
+        if optimizer is not None:
+            model.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # It may be about to take a step.
+            self.register_optimizer(optimizer)
 
     def _call(self, description: str, function: Callable[[], T]) -> T:
         """Call `function` in the process that talks to the servers. With several ranks, all get rank 0's result."""
@@ -428,7 +440,7 @@ class Session:
         with self._merge_check.observe_merges(servers.stats.steps):
             self._synchronize()
         if servers.finished:
-            self._merge_check.close()
+            self._merge_check.forget_merges()
         self._flat_model.frozen_check.on_step(is_last=servers.finished)
 
     def _count_samples(self) -> None:
@@ -921,14 +933,7 @@ class Session:
         if reason is None:
             self._check_final_model()
         atexit.unregister(self._disconnect)
-        self._merge_check.close()
-        self._final_weights_check.close()
-        post_step_hook.remove_listener(self._step_counter.on_optimizer_step)
-        self._samples.stop_observing()
-        self._flat_model.constraints.close()
-        self._backward_losses.close()
-        self._validation.close()
-        self._edits.close()
+        self._patches.close()
         if not self._is_open:
             return
         self._disconnect(reason, detail)

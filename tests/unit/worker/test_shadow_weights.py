@@ -16,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import loscar
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
 
@@ -94,13 +95,15 @@ def make_model(dtype: torch.dtype = torch.float32) -> nn.Module:
 @pytest.fixture
 def flatten() -> Iterator[Callable[[nn.Module], FlatModel]]:
     flat_models: list[FlatModel] = []
+    patches = Patches()
 
     def make(model: nn.Module) -> FlatModel:
         flat_models.append(FlatModel(model))
-        flat_models[-1].shadow_weights.register_hooks()
+        flat_models[-1].shadow_weights.watch(patches)
         return flat_models[-1]
 
     yield make
+    patches.close()
     for view in flat_models:
         view.unflatten()
 
@@ -228,9 +231,9 @@ def test_another_models_steps_leave_gradients_alone(flatten: Callable[[nn.Module
 
 def test_models_can_be_added_and_collected_during_a_step(flatten: Callable[[nn.Module], FlatModel]) -> None:
     """The model of an earlier run may be collected at any moment, and another thread may join a run."""
-    model, earlier = make_model(), [FlatModel(make_model())]
+    model, earlier = make_model(), [Patches()]
     flatten(model)
-    earlier[0].shadow_weights.register_hooks()
+    FlatModel(make_model()).shadow_weights.watch(earlier[0])
 
     def replace_models(*_: object) -> None:
         earlier.clear()

@@ -10,9 +10,8 @@ import gc
 import logging
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -23,7 +22,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
-from loscar._attach.loader_watcher import LoaderWatcher
 from loscar._attach.loop import POSITION_KEY
 from loscar._attach.loop_gate import LoopGate
 from loscar._attach.model_discovery import (
@@ -41,7 +39,8 @@ from loscar._attach.trainer_loops import is_tuning, separate_trainer_checkpoints
 from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
-from loscar._torch.optimizer_hooks import pre_step_hook
+from loscar._torch.optimizer_hooks import parameters_of
+from loscar._torch.patches import Patches
 from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
@@ -67,7 +66,6 @@ class AttachContext:
         servers: The server address, or None to use the environment variable LOSCAR_JOIN.
         exit_on_finish: Whether to exit the block at the first step after the run has finished.
         options: Further keyword arguments for `loscar.join`.
-        joined_marker: A file to create after joining, which informs the parent process.
         on_join: Called with the session after joining.
 
     Attributes:
@@ -80,24 +78,19 @@ class AttachContext:
         *,
         exit_on_finish: bool,
         options: dict[str, Any],
-        joined_marker: Path | None = None,
         on_join: Callable[[Session], None] = lambda _: None,
     ) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._exit_on_finish = exit_on_finish
         self._options = options
-        self._joined_marker = joined_marker
         self._on_join = on_join
         self._batches = BatchFingerprinter()
-        self._schedule = ScheduleCutOffCheck()
-        self._step_optimizer: Optimizer | None = None  # Its steps count as local steps.
+        self._schedule: ScheduleCutOffCheck | None = None
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
-        self._synced_ids: set[int] = set()  # Ids of the averaged parameters.
         self._gate: LoopGate | None = None
-        self._data = LoaderWatcher(lambda: self._gate)
-        self._loader_patch = ExitStack()
+        self._patches = Patches()
 
     @property
     def finished(self) -> bool:
@@ -111,22 +104,18 @@ class AttachContext:
 
     def __enter__(self) -> Self:
         check_private_api()
-        self._batches.start()
-        self._schedule.start()
-        pre_step_hook.add_listener(self._before_step)
-        self._loader_patch.enter_context(record_optimizer_order())
+        self._patches = Patches()
+        self._patches.before_step(self._before_step)
+        record_optimizer_order(self._patches)
+        self._batches.observe(observing=True)
         self._gate = LoopGate()
-        self._data.start()
         return self
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        pre_step_hook.remove_listener(self._before_step)
-        self._batches.close()
-        self._schedule.close()
-        self._loader_patch.close()
-        self._data.close()
+        self._patches.close()
+        self._batches.observe(observing=False)
         if self._gate is not None:
             self._gate.close(error)
         run_finished = exc_type is RunFinishedExit
@@ -153,6 +142,7 @@ class AttachContext:
                     log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
 
     def _before_step(self, optimizer: Optimizer) -> None:
+        self._batches.before_step(optimizer)
         optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
             if is_tuning():
@@ -162,9 +152,12 @@ class AttachContext:
             else:
                 self._join(optimizer)
             return
-        if optimizer is not self._step_optimizer and optimizer not in self._unrelated:
+        step_counter = self.session.internals.step_counter
+        if optimizer is not step_counter.optimizer and optimizer not in self._unrelated:
             self._on_other_optimizer(optimizer, self.session)
-        if optimizer is self._step_optimizer:
+        if optimizer is step_counter.optimizer:
+            if self._schedule is not None:
+                self._schedule.before_step(optimizer, has_run_finished=self.session.finished)
             self._start_gate_if_needed(self.session, optimizer)
         if self._exit_on_finish and self.session.finished and optimizer not in self._unrelated:
             raise RunFinishedExit
@@ -207,25 +200,26 @@ class AttachContext:
         An optimizer that shares parameters with the counted optimizer replaces it immediately. Any other optimizer is
         assumed to alternate with it, as in a GAN, and replaces it only after two steps in a row.
         """
-        assert self._step_optimizer is not None
+        counted = session.internals.step_counter.optimizer
+        assert counted is not None
         previous_step = self._last_step_of.get(optimizer)
         self._last_step_of[optimizer] = session.steps
         if previous_step is None:
             trained_ids = set(map(id, trainable_parameters(optimizer)))
-            if not trained_ids <= self._synced_ids:
+            synced_ids = set(map(id, session.internals.flat_model.parameters))
+            if not trained_ids <= synced_ids:
                 log.warning(
                     "%s trains parameters that the run does not average, because no optimizer had them when the model "
                     "joined",
                     type(optimizer).__name__,
                 )
-            if trained_ids.isdisjoint(self._synced_ids):
+            if trained_ids.isdisjoint(synced_ids):
                 self._unrelated.add(optimizer)
-            if trained_ids.isdisjoint(map(id, trainable_parameters(self._step_optimizer))):
+            if trained_ids.isdisjoint(map(id, trainable_parameters(counted))):
                 return
         elif previous_step != session.steps:
             return
         self._last_step_of.pop(optimizer)
-        self._step_optimizer = optimizer
         session.register_optimizer(optimizer)
 
     def _join(self, optimizer: Optimizer) -> None:
@@ -242,19 +236,11 @@ class AttachContext:
             )
         separate_trainer_checkpoints(self._options.get("name"))
         # A GAN's critic may be frozen while the generator takes the first step.
-        frozen = [
-            p
-            for other in others
-            if not trainable_parameters(other)
-            for group in other.param_groups
-            for p in group["params"]
-        ]
+        frozen = [p for other in others if not trainable_parameters(other) for p in parameters_of(other)]
         for p in frozen:
             p.requires_grad_(True)
         try:
             model = find_model([optimizer, *others])
-            self._synced_ids = {id(p) for p in model.parameters() if p.requires_grad}
-            self._step_optimizer = optimizer
             is_resumed = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
             tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()] if is_resumed else []
             own_checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
@@ -265,11 +251,12 @@ class AttachContext:
             for p in frozen:
                 p.requires_grad_(False)
         log.info("%s joined run %s with %s", self.session.name, self.session.status.run_name, type(model).__name__)
-        self._batches.on_join(self.session.internals.servers)
-        self._schedule.on_join(self.session)
+        servers = self.session.internals.servers
+        # In a run that splits the work, the batches must be equal, and a worker may finish before the last step.
+        if servers is not None and not servers.status.splits_work:
+            self._batches.on_join(servers)
+            self._schedule = ScheduleCutOffCheck()
         self._on_join(self.session)
-        if self._joined_marker is not None:
-            self._joined_marker.write_bytes(b"")  # Also clears the exit code of an earlier, failed attempt.
         self._start_gate_if_needed(self.session, optimizer)
         splitter = None if self._gate is None or self._gate.loop is None else self._gate.loop.splitter
         if own_checkpoint and splitter is not None and splitter.try_take_lead():
@@ -282,7 +269,7 @@ class AttachContext:
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
         tokenizers = [tokenizer for cls in _tokenizer_classes() for tokenizer in live_instances(cls)]
-        return dataset_metadata(self._data.latest) | tokenizer_metadata(tokenizers)
+        return dataset_metadata(self._gate and self._gate.latest_dataset) | tokenizer_metadata(tokenizers)
 
 
 def _tokenizer_classes() -> list[type[Any]]:

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.module_calls import iter_tensors, set_observing
-from loscar._torch.optimizer_hooks import pre_step_hook
+from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.private_api import disable_dynamo
 
 MAX_SAMPLED_VALUES = 1024
@@ -48,42 +48,32 @@ class BatchFingerprinter:
         self._num_first_step_inputs: int | None = None  # Set by the first optimizer step.
         self._gradient: bytes | None = None
 
-    def start(self) -> None:
-        """Start observing. Call this before adding the listener of optimizer steps that joins the run."""
-        pre_step_hook.add_listener(self._before_step)
-        set_observing(self.record_call, observing=True)
+    def observe(self, *, observing: bool) -> None:
+        set_observing(self.record_call, observing=observing)
 
-    def on_join(self, servers: ServerGroup | None) -> None:
-        """Continue with the second step, if the first was observed and this rank talks to the server."""
-        if self._num_first_step_inputs is None or servers is None or servers.status.splits_work:
-            self.close()
-            return
+    def on_join(self, servers: ServerGroup) -> None:
+        """Continue with the second step."""
         self._servers = servers
         self._steps_at_join = servers.stats.steps
-        set_observing(self.record_call, observing=True)
+        self.observe(observing=True)
 
-    def close(self) -> None:
-        pre_step_hook.remove_listener(self._before_step)
-        set_observing(self.record_call, observing=False)
-
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
+        servers = self._servers
         if self._num_first_step_inputs is None:
             self._num_first_step_inputs = len(self._inputs)
             self._gradient = _digest_gradient(optimizer)
-            set_observing(self.record_call, observing=False)
-        elif self._servers is not None and self._servers.stats.steps > self._steps_at_join:
+            self.observe(observing=False)
+        elif servers is not None and servers.stats.steps > self._steps_at_join:
             first = self._inputs[: self._num_first_step_inputs]
             second = self._inputs[self._num_first_step_inputs :]
-            if first and not second and self._servers.stats.steps == self._steps_at_join + 1:
+            if first and not second and servers.stats.steps == self._steps_at_join + 1:
                 return  # This is another optimizer of the first step.
             inputs_vary = first and not set(second) <= set(first)
-            self._report(b"".join(self._inputs) if inputs_vary else self._gradient)
-
-    def _report(self, summary: bytes | None) -> None:
-        self.close()
-        if summary and self._servers is not None:
-            self._servers.stats.batch_fingerprint = int.from_bytes(blake2b(summary, digest_size=8).digest(), "little")
-            self._servers.primary_connection.request_heartbeat()
+            self._servers = None
+            self.observe(observing=False)
+            if summary := b"".join(self._inputs) if inputs_vary else self._gradient:
+                servers.stats.batch_fingerprint = int.from_bytes(blake2b(summary, digest_size=8).digest(), "little")
+                servers.primary_connection.request_heartbeat()
 
     @disable_dynamo
     def record_call(self, _: nn.Module, inputs: object) -> None:
@@ -145,7 +135,7 @@ def _digest(samples: Iterable[Tensor]) -> bytes:
 
 def _digest_gradient(optimizer: Optimizer) -> bytes | None:
     """Return a digest of the optimizer's gradients, or None if they say too little about the batch."""
-    gradients = [p.grad for group in optimizer.param_groups for p in group["params"]]
+    gradients = [p.grad for p in parameters_of(optimizer)]
     with suppress(Exception):  # A tensor subclass may not support these operations.
         samples = [_sample(gradient).float() for gradient in list(iter_tensors(gradients))[-MAX_GRADIENT_TENSORS:]]
         values = torch.cat(samples)

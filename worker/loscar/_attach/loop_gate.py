@@ -1,4 +1,4 @@
-"""Patches backward passes and optimizer steps, so that a `Loop` can decide which of them are computed."""
+"""Patches data loaders, backward passes and optimizer steps, so that a `Loop` can decide which of them are computed."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from loscar._attach.asking_loop import AskingLoop
+from loscar._attach.batch_repeater import BatchRepeater, epoch_length
 from loscar._attach.loop import Loop, ScriptHistory, scale_losses
 from loscar._attach.loop_end import current_stack
 from loscar._attach.model_discovery import live_instances, trainable_parameters
@@ -24,9 +25,8 @@ from loscar._attach.output_replay import CallSite, call_site
 from loscar._attach.replayed_loop import ReplayedLoop
 from loscar._attach.trainer_loops import find_trainer_loop
 from loscar._attach.work_splitting import cannot_split_error
-from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 from loscar._torch.patches import Patches
-from loscar._torch.private_api import disable_dynamo, find_update_rule
+from loscar._torch.private_api import LoaderIterator, disable_dynamo, find_update_rule
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import LoscarError
@@ -56,10 +56,13 @@ class LoopGate:
 
     Attributes:
         loop: The loop, or None before `start`.
+        latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, watches_loaders: bool = True) -> None:
         self.loop: Loop | None = None
+        self.latest_dataset: object = None
+        self._repeater = BatchRepeater()
         self._session: Session | None = None
         self._history = ScriptHistory([current_stack()])
         self._patches = Patches()
@@ -72,6 +75,10 @@ class LoopGate:
         self._patches.replace(GradScaler, "step", self._on_scaler_step)
         self._patches.replace(GradScaler, "unscale_", self._on_unscale)
         self._patches.callback(register_module_parameter_registration_hook(self._on_new_parameter).remove)
+        if watches_loaders:
+            all_threads = Patches()  # A script may load its batches in the background.
+            all_threads.replace(LoaderIterator, "__next__", self._on_next_batch)
+            self._patches.callback(all_threads.close)
         _open_gates.append(self)
 
     def _on_new_parameter(self, *_: object) -> None:
@@ -108,16 +115,14 @@ class LoopGate:
         else:
             self.loop = find_trainer_loop(*arguments) or ReplayedLoop(*arguments)
         self._patch_step(optimizer)
-        pre_step_hook.add_listener(self._patch_step)
-        post_step_hook.add_listener(self._after_step)
+        self._patches.before_step(self._patch_step)
+        self._patches.after_step(self._after_step)
 
     def close(self, error: BaseException | None = None) -> None:
         """Undo all patches. If the script has failed with `error` because of a skipped pass, add a note to it."""
         if self not in _open_gates:
             return
         _open_gates.remove(self)
-        pre_step_hook.remove_listener(self._patch_step)
-        post_step_hook.remove_listener(self._after_step)
         self._patches.close()
         if self._session is not None:
             self._session.internals.step_counter.is_step_skipped = False
@@ -133,24 +138,25 @@ class LoopGate:
             with suppress(AttributeError):
                 error.__notes__ = [*getattr(error, "__notes__", ()), self.loop.skip_note]  # type: ignore[attr-defined]
 
-    @property
-    def is_skipping_all(self) -> bool:
-        """Whether the run has finished, so that no pass is trained anymore."""
-        return self._session is not None and self._session.finished and not self._patches.is_closed
-
     def should_compute(self, batch: object, caller: FrameType) -> bool:
         self._history.num_questions += 1
         self._history.last_question = caller.f_code, caller.f_lineno
         return self.loop.should_compute(batch, caller) if isinstance(self.loop, AskingLoop) else True
 
-    def on_batch_loaded(self, batch: object, position: tuple[int, int] | None) -> None:
-        if self._patches.thread_id == threading.get_ident():
-            self._history.loaded_batch = batch
-            self._history.loader_position = position
-
-    def before_loading(self) -> None:
-        if isinstance(self.loop, AskingLoop) and self._patches.thread_id == threading.get_ident():
+    def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: LoaderIterator) -> Any:
+        self.latest_dataset = iterator._dataset
+        if self._session is None or self.loop is None or not torch.is_grad_enabled():
+            return load(iterator)
+        if self._session.finished:
+            return self._repeater.next_batch(load, iterator, self.loop.num_passes)
+        if self._patches.thread_id != threading.get_ident():
+            return load(iterator)
+        if isinstance(self.loop, AskingLoop):
             self.loop.use_script_random_numbers()  # The loop may have abandoned its pass, as after a NaN.
+        batch = self._history.loaded_batch = load(iterator)
+        length = epoch_length(iterator)
+        self._history.loader_position = (iterator._num_yielded - 1, length) if length else None
+        return batch
 
     # --- Backward passes ------------------------------------------------------------------------------------
 
@@ -317,7 +323,7 @@ def start_gate_if_splitting(session: Session, optimizer: Optimizer) -> LoopGate 
     """Return a started gate for a trainer's callback if the run splits the work, and otherwise None."""
     if session.finished or not session.status.splits_work:
         return None
-    gate = LoopGate()
+    gate = LoopGate(watches_loaders=False)
     try:
         gate.start(session, unwrap_optimizer(optimizer))
     except BaseException as error:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import wraps
 from itertools import chain, compress, count, pairwise, starmap, tee
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -17,6 +16,8 @@ from torch.optim import Optimizer
 
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.module_wrappers import ExtraTensors, ModelWithTensors
+from loscar._torch.optimizer_hooks import parameters_of
+from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError
@@ -28,21 +29,14 @@ _creation_counter = count()
 _search_result: ContextVar[tuple[tuple[type, ...], Sequence[Any]]] = ContextVar("search_result", default=((), ()))
 
 
-@contextmanager
-def record_optimizer_order() -> Iterator[None]:
-    """Within this block, record the order in which optimizers are created, which is the same on all machines."""
-    original_init = Optimizer.__init__
+def record_optimizer_order(patches: Patches) -> None:
+    """Record the order in which optimizers are created, which is the same on all machines."""
 
-    @wraps(original_init)
-    def recording_init(optimizer: Optimizer, *args: Any, **kwargs: Any) -> None:
-        original_init(optimizer, *args, **kwargs)
+    def on_init(init: Callable[..., None], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
+        init(optimizer, *args, **kwargs)
         _creation_index[optimizer] = next(_creation_counter)
 
-    Optimizer.__init__ = recording_init  # type: ignore[method-assign, assignment]
-    try:
-        yield
-    finally:
-        Optimizer.__init__ = original_init  # type: ignore[method-assign]
+    patches.replace(Optimizer, "__init__", on_init)
 
 
 def subclasses_of(cls: type) -> set[type]:
@@ -98,12 +92,11 @@ def is_in_open_session(session: Session, optimizer: Optimizer) -> bool:
 
 def has_stepped(optimizer: Optimizer) -> bool:
     """Return whether the optimizer's state shows a past step. A state with a step count of 0 does not."""
-    parameters = (p for group in optimizer.param_groups for p in group["params"])
-    return any(optimizer.state[p].get("step", 1) > 0 for p in parameters if p in optimizer.state)
+    return any(optimizer.state[p].get("step", 1) > 0 for p in parameters_of(optimizer) if p in optimizer.state)
 
 
 def trainable_parameters(optimizer: Optimizer) -> list[torch.Tensor]:
-    return [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+    return [p for p in parameters_of(optimizer) if p.requires_grad]
 
 
 def find_model(optimizers: Sequence[Optimizer]) -> nn.Module:
@@ -118,7 +111,7 @@ def find_model(optimizers: Sequence[Optimizer]) -> nn.Module:
     """
     modules = [m for m in live_instances(nn.Module) if not isinstance(m, ModelWithTensors | ExtraTensors)]
     owned = {id(p): p for module in modules for p in module.parameters(recurse=False)}
-    optimized = {id(p): p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
+    optimized = {id(p): p for optimizer in optimizers for p in parameters_of(optimizer)}
     unowned = [p for key, p in optimized.items() if key not in owned]
     reject_master_weights(unowned, modules, (p for key, p in owned.items() if p.requires_grad and key not in optimized))
 

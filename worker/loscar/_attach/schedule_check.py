@@ -7,10 +7,6 @@ import logging
 from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar._torch.optimizer_hooks import pre_step_hook
-from loscar._torch.shadow_weights import unwrap_optimizer
-from loscar.session import Session
-
 log = logging.getLogger("loscar.worker")
 
 MAX_FINAL_RATE_FRACTION = 0.3
@@ -24,33 +20,17 @@ class ScheduleCutOffCheck:
     """
 
     def __init__(self) -> None:
-        self._session: Session | None = None
         self._highest_rate = 0.0
         self._last_rate: float | None = None
         self._has_changed = False
 
-    def start(self) -> None:
-        """Start listening. Call this before adding a listener that may exit the script after the run's end."""
-        pre_step_hook.add_listener(self._before_step)
-
-    def on_join(self, session: Session) -> None:
-        # In a run that splits the work, a worker without further micro-batches finishes before the script's last step.
-        if session.internals.servers is not None and not session.status.splits_work:
-            self._session = session
-
-    def close(self) -> None:
-        pre_step_hook.remove_listener(self._before_step)
-
-    def _before_step(self, optimizer: Optimizer) -> None:
-        session = self._session
-        if session is None or unwrap_optimizer(optimizer) is not session.internals.step_counter.optimizer:
-            return
-        if not session.finished:
+    def before_step(self, optimizer: Optimizer, *, has_run_finished: bool) -> None:
+        if not has_run_finished:
             self._record(optimizer)
             return
-        self.close()
         rate = self._last_rate or 0.0
         if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
+            self._has_changed = False  # Warn only once.
             log.warning(
                 "the run ended before the script's schedule did, at a learning rate of %.3g (%.0f%% of its highest "
                 "value), so the model was not annealed. To complete the schedule, set no limit and split the work, "

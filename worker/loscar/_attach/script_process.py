@@ -50,9 +50,9 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
     # The parent process prints the server's warnings, from the run's status.
     log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
     joined_marker = Path(settings.pop("joined"))
-    on_join = partial(_on_join, joined_marker.parent, settings.pop("final_model"))
+    on_join = partial(_on_join, joined_marker, settings.pop("final_model"))
     settings["options"]["network"] = NetworkOptions(**settings.pop("network"))
-    attached = AttachContext(None, joined_marker=joined_marker, on_join=on_join, **settings)
+    attached = AttachContext(None, on_join=on_join, **settings)
     attached.__enter__()
 
     pid = os.getpid()  # Forked children inherit both handlers and must ignore them.
@@ -115,7 +115,8 @@ def _is_synchronizing(frame: FrameType | None) -> bool:
     return not is_waiting and any(name.startswith(("loscar._sync.", "loscar._attach.work_")) for name in modules)
 
 
-def _on_join(report_dir: Path, model_file: dict[str, Any] | None, session: Session) -> None:
+def _on_join(joined_marker: Path, model_file: dict[str, Any] | None, session: Session) -> None:
+    report_dir = joined_marker.parent
     # An orphaned script would train on beside the one that the user starts next.
     terminate_when_unlocked(report_dir / PARENT_LOCK_FILE)
     servers = session.internals.servers
@@ -125,6 +126,7 @@ def _on_join(report_dir: Path, model_file: dict[str, Any] | None, session: Sessi
         session.internals.on_final_model = FinalModelWriter(
             servers, path, Path(model_file["directory"]), report_dir
         ).write
+    joined_marker.write_bytes(b"")  # It informs the parent process, and clears the exit code of an earlier attempt.
 
 
 def _needs_traceback(error: LoscarError) -> bool:

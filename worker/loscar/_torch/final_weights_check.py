@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar._torch.optimizer_hooks import pre_step_hook
+from loscar._torch.patches import Patches
 from loscar_core.errors import LoscarError, ModelChangedError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import tensor_offsets
@@ -51,11 +51,8 @@ class FinalWeightsCheck:
         self._after_step: HostCopy | None = None
         self._observation: tuple[HostCopy, HostCopy] | None = None  # After a step, and before the next one.
 
-    def register_hooks(self) -> None:
-        pre_step_hook.add_listener(self._before_step)
-
-    def close(self) -> None:
-        pre_step_hook.remove_listener(self._before_step)
+    def watch(self, patches: Patches) -> None:
+        patches.before_step(self._before_step)
 
     def on_step_counted(self) -> None:
         """Begin an observation if one is due. Call this after a step's merges, when the loop is about to continue."""

@@ -175,7 +175,7 @@ class FlatModel:
         Nothing moves if there is not enough memory for a second copy, or if a parameter was moved or cast after
         joining.
         """
-        self.shadow_weights.close()
+        self.shadow_weights.release()
         with suppress(ModelChangedError, RuntimeError):
             self.reattach_parameters()
             storage_map = _move_to_storages(self.parameters, separate=True)

@@ -17,7 +17,6 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from loscar._torch.backward_pass import is_in_backward
-from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 
@@ -39,18 +38,13 @@ class BackwardLossObserver:
         self._losses: list[Tensor] = []
         self._scaled_step_losses: list[Tensor] = []  # Of the step that a gradient scaler has completed last.
         self._scale: Tensor | None = None
-        self._patches = Patches()
         self._thread_id = threading.get_ident()
 
-    def start(self) -> None:
+    def watch(self, patches: Patches) -> None:
         # This function lies below `torch.autograd.backward`, so it does not see the passes that a `LoopGate` skips.
-        self._patches.replace(torch.autograd, "_engine_run_backward", self._on_backward)
-        self._patches.replace(GradScaler, "scale", self._on_scale)
-        self._patches.replace(GradScaler, "update", self._on_scaler_update)
-
-    def close(self) -> None:
-        self._patches.close()
-        self._losses.clear()
+        patches.replace(torch.autograd, "_engine_run_backward", self._on_backward)
+        patches.replace(GradScaler, "scale", self._on_scale)
+        patches.replace(GradScaler, "update", self._on_scaler_update)
 
     def pop_loss(self) -> Tensor | None:
         """Return the sum of the losses since the last call, which is the loss of a step with accumulated gradients."""
@@ -119,13 +113,9 @@ class EditObserver:
         self._steps = 0
         self._edited_at = [-MIN_STEPS_BETWEEN_EDITS] * len(parameters)
 
-    def start(self) -> None:
-        pre_step_hook.add_listener(self._before_step)
-        post_step_hook.add_listener(self._after_step)
-
-    def close(self) -> None:
-        pre_step_hook.remove_listener(self._before_step)
-        post_step_hook.remove_listener(self._after_step)
+    def watch(self, patches: Patches) -> None:
+        patches.before_step(self._before_step)
+        patches.after_step(self._after_step)
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._trains_model(optimizer):

@@ -21,7 +21,8 @@ from torch.optim import LBFGS, Optimizer
 
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, copy_to_host
-from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
+from loscar._torch.optimizer_hooks import parameters_of
+from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
 IS_WITHHELD_BY_TRIAL = (False, False, True, True, False)
@@ -68,15 +69,16 @@ class MergeCheck:
         self._trial: _Trial | None = None
         self._result: tuple[str, HostCopy] | None = None  # With the optimizer's name. A GPU may still be computing it.
 
-    def register_hooks(self) -> None:
+    def watch(self, patches: Patches) -> None:
         """Start observing optimizer steps. Call this before adding a listener that merges after a step."""
-        pre_step_hook.add_listener(self._before_step)
-        post_step_hook.add_listener(self._after_step)
+        patches.before_step(self._before_step)
+        patches.after_step(self._after_step)
+        patches.callback(self.forget_merges)
 
-    def close(self) -> None:
-        pre_step_hook.remove_listener(self._before_step)
-        post_step_hook.remove_listener(self._after_step)
+    def forget_merges(self) -> None:
+        """Leave the model alone in later steps, unless further merges are observed."""
         self._end_trial()
+        self._merge = None
 
     @contextmanager
     def observe_merges(self, steps: int) -> Iterator[None]:
@@ -128,7 +130,7 @@ class MergeCheck:
 
     def _before_step(self, optimizer: Optimizer) -> None:
         parameter = self._model.parameters[self._index]
-        if self._merge is None or not any(p is parameter for group in optimizer.param_groups for p in group["params"]):
+        if self._merge is None or not any(p is parameter for p in parameters_of(optimizer)):
             return
         merge, self._merge = self._merge, None
         self._num_waiting_steps = 0

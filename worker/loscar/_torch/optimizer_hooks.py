@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from types import FrameType, MethodType
+from contextlib import contextmanager
+from types import FrameType
 from typing import Any
-from weakref import ref
+from weakref import WeakValueDictionary
 
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
@@ -19,6 +21,8 @@ from loscar._torch.private_api import disable_dynamo
 
 STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
 """Name and file of the PyTorch function that calls an optimizer's `step` and the hooks."""
+
+StepListener = Callable[[Optimizer], None]
 
 
 class OptimizerStepHook:
@@ -29,33 +33,30 @@ class OptimizerStepHook:
     """
 
     def __init__(self, register: Callable[[Callable[..., None]], object]) -> None:
-        self._listeners: dict[ref[object], Callable[[Any, Optimizer], None]] = {}
+        self._listeners: WeakValueDictionary[object, StepListener] = WeakValueDictionary()
 
         @disable_dynamo  # Otherwise torch.compile(optimizer.step) would trace the listeners.
         def hook(optimizer: Optimizer, *_: Any) -> None:
-            self._dispatch(optimizer)
+            listeners = [reference() for reference in self._listeners.valuerefs()]
+            if listeners and not _is_nested_step(optimizer):
+                for listener in filter(None, listeners):
+                    listener(optimizer)
 
         register(hook)
 
-    def add_listener(self, method: Callable[[Optimizer], None]) -> None:
-        """Call the bound `method(optimizer)` at every step, replacing any listener of the same object.
+    @contextmanager
+    def listening(self, listener: StepListener) -> Iterator[None]:
+        """Call `listener(optimizer)` at every step, after the earlier listeners. Only the context keeps it alive."""
+        key = object()
+        self._listeners[key] = listener
+        try:
+            yield
+        finally:
+            self._listeners.pop(key, None)  # The garbage collector may have removed it first.
 
-        The object is referenced weakly, so listening does not keep it alive.
-        """
-        assert isinstance(method, MethodType)
-        self._listeners[ref(method.__self__, lambda dead_ref: self._listeners.pop(dead_ref, None))] = method.__func__
 
-    def remove_listener(self, method: Callable[[Optimizer], None]) -> None:
-        """Remove the listener of the object that `method` is bound to, if there is one."""
-        assert isinstance(method, MethodType)
-        self._listeners.pop(ref(method.__self__), None)
-
-    def _dispatch(self, optimizer: Optimizer) -> None:
-        listeners = list(self._listeners.items())
-        if listeners and not _is_nested_step(optimizer):
-            for owner_ref, function in listeners:
-                if (owner := owner_ref()) is not None:
-                    function(owner, optimizer)
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [p for group in optimizer.param_groups for p in group["params"]]
 
 
 def _is_nested_step(optimizer: Optimizer) -> bool:

@@ -1,4 +1,4 @@
-"""Replaces functions of PyTorch and of training libraries for a while."""
+"""The one way in which the worker observes and changes PyTorch and training libraries for a while."""
 
 from __future__ import annotations
 
@@ -8,18 +8,27 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from loscar._torch.optimizer_hooks import StepListener, post_step_hook, pre_step_hook
 from loscar._torch.private_api import disable_dynamo
 
 
 class Patches(ExitStack):
-    """Replaces functions in the training thread until it is closed.
+    """Replaces functions and listens to optimizer steps until it is closed, so its users need no cleanup of their own.
 
     Attributes:
-        thread_id: The training thread, or None to replace them in all threads.
+        thread_id: The only thread in which functions are replaced, or None for all threads.
     """
 
     thread_id: int | None = None
     is_closed = False
+
+    def before_step(self, listener: StepListener) -> None:
+        """Call `listener` before each step of any optimizer, in any thread."""
+        self.enter_context(pre_step_hook.listening(listener))
+
+    def after_step(self, listener: StepListener) -> None:
+        """Call `listener` after each step of any optimizer, in any thread."""
+        self.enter_context(post_step_hook.listening(listener))
 
     def replace(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
         """Make the attribute `name` of `owner` call `handler(original, ...)`."""

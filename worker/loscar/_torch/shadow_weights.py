@@ -18,7 +18,8 @@ from torch.optim import LBFGS, Optimizer
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.master_weights import reject_master_weights
-from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
+from loscar._torch.optimizer_hooks import parameters_of
+from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
 MAX_SHADOW_RELATIVE_DISTANCE = 0.5
@@ -67,15 +68,13 @@ class ShadowWeights:
         self._pending_distances: dict[tuple[int, _StatePath], HostCopy] = {}  # A GPU may still be computing these.
         self._flat: dict[tuple[int, _StatePath], tuple[Tensor, ...]] = {}
 
-    def register_hooks(self) -> None:
+    def watch(self, patches: Patches) -> None:
         """Start detecting the model's optimizers from their steps."""
-        pre_step_hook.add_listener(self._before_step)
-        post_step_hook.add_listener(self._after_step)
+        patches.before_step(self._before_step)
+        patches.after_step(self._after_step)
 
-    def close(self) -> None:
-        """Stop detecting optimizers, and stop applying merges to their copies of the weights."""
-        pre_step_hook.remove_listener(self._before_step)
-        post_step_hook.remove_listener(self._after_step)
+    def release(self) -> None:
+        """Stop applying merges to the optimizers' copies of the weights."""
         self._flat.clear()
         self._optimizers.clear()
 
@@ -90,7 +89,7 @@ class ShadowWeights:
         """
         if id(optimizer) in self._optimizers or optimizer in self._unrelated:
             return False
-        if any(id(p) in self._index_by_id for group in optimizer.param_groups for p in group["params"]):
+        if any(id(p) in self._index_by_id for p in parameters_of(optimizer)):
             return True
         self._unrelated[optimizer] = threading.get_ident()
         return False
@@ -124,8 +123,7 @@ class ShadowWeights:
             thread_id = threading.get_ident()
             optimizers = (reference() for reference in self._unrelated.keyrefs())  # Other threads may add entries.
             own = [other for other in optimizers if other is not None and self._unrelated[other] == thread_id]
-            tensors = [p for optimizer in own for group in optimizer.param_groups for p in group["params"]]
-            reject_master_weights(tensors, (), self._parameters)
+            reject_master_weights([p for optimizer in own for p in parameters_of(optimizer)], (), self._parameters)
 
     def trains_model(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer` trains this model, also before its first step."""

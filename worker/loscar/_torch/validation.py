@@ -7,50 +7,41 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, SupportsFloat
-from weakref import WeakSet
 
 from loscar._torch.patches import Patches
 
 LOSS_NAME = re.compile(r"(e?val|valid|validation|dev)[\W_](.*[\W_])?loss|loss[\W_](e?val|valid)", re.IGNORECASE)
 """Matches the beginning of names such as eval_loss, val/loss, val_loss_epoch and loss/validation."""
 
-_observers: WeakSet[ValidationObserver] = WeakSet()
+_listeners: list[Callable[[float], None]] = []
 
 
-class ValidationObserver:
-    """Calls `on_loss` with each validation loss between `start` and `close`."""
+def watch_validation(patches: Patches, on_loss: Callable[[float], None]) -> None:
+    """Call `on_loss` with each validation loss until `patches` is closed."""
 
-    def __init__(self, on_loss: Callable[[float], None]) -> None:
-        self.on_loss = on_loss
-        self._patches = Patches()
-
-    def start(self) -> None:
-        _observers.add(self)
-        if (callbacks := sys.modules.get("transformers.trainer_callback")) is not None:
-            self._patches.replace(callbacks.CallbackHandler, "on_evaluate", self._on_transformers_evaluation)
-        for package in ("lightning.pytorch", "pytorch_lightning"):
-            loop = getattr(sys.modules.get(f"{package}.loops"), "_EvaluationLoop", None)
-            if hasattr(loop, "on_run_end"):
-                self._patches.replace(loop, "on_run_end", self._on_lightning_evaluation)
-
-    def close(self) -> None:
-        _observers.discard(self)
-        self._patches.close()
-
-    def _on_transformers_evaluation(self, on_evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._report(kwargs["metrics"] if "metrics" in kwargs else args[4])
-        return on_evaluate(*args, **kwargs)
-
-    def _on_lightning_evaluation(self, on_run_end: Callable[[Any], Any], loop: Any) -> Any:
-        results = on_run_end(loop)
-        if loop.trainer.validating:  # Neither the sanity check nor a test.
-            self._report(loop.trainer.callback_metrics)
-        return results
-
-    def _report(self, metrics: Mapping[str, Any]) -> None:
+    def report(metrics: Mapping[str, Any]) -> None:
         # Longer names belong to parts of the loss. A missing or non-scalar value must not stop the training.
         with suppress(TypeError, ValueError, RuntimeError):
-            self.on_loss(float(metrics[min(filter(LOSS_NAME.match, metrics), key=len)]))
+            on_loss(float(metrics[min(filter(LOSS_NAME.match, metrics), key=len)]))
+
+    def on_transformers_evaluation(on_evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        report(kwargs["metrics"] if "metrics" in kwargs else args[4])
+        return on_evaluate(*args, **kwargs)
+
+    def on_lightning_evaluation(on_run_end: Callable[[Any], Any], loop: Any) -> Any:
+        results = on_run_end(loop)
+        if loop.trainer.validating:  # Neither the sanity check nor a test.
+            report(loop.trainer.callback_metrics)
+        return results
+
+    _listeners.append(on_loss)
+    patches.callback(_listeners.remove, on_loss)
+    if (callbacks := sys.modules.get("transformers.trainer_callback")) is not None:
+        patches.replace(callbacks.CallbackHandler, "on_evaluate", on_transformers_evaluation)
+    for package in ("lightning.pytorch", "pytorch_lightning"):
+        loop_class = getattr(sys.modules.get(f"{package}.loops"), "_EvaluationLoop", None)
+        if hasattr(loop_class, "on_run_end"):
+            patches.replace(loop_class, "on_run_end", on_lightning_evaluation)
 
 
 def log_validation_loss(loss: SupportsFloat) -> None:
@@ -64,5 +55,5 @@ def log_validation_loss(loss: SupportsFloat) -> None:
     Example:
         >>> loscar.log_validation_loss(0.25)
     """
-    for observer in list(_observers):
-        observer.on_loss(float(loss))
+    for on_loss in _listeners:
+        on_loss(float(loss))

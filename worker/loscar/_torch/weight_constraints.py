@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
+from loscar._torch.patches import Patches
 
 BOUNDS_CHECK_INTERVAL = 8
 """Optimizer steps between two observations of the edited parameters' extreme values."""
@@ -114,7 +114,7 @@ class WeightConstraints:
         self._bounds: list[_ClampBounds] = []
         self._is_observing = False
 
-    def start(self, project: Callable[[], object] | None, *, expects_session_step: bool) -> None:
+    def watch(self, patches: Patches, project: Callable[[], object] | None, *, expects_session_step: bool) -> None:
         """Start maintaining weight constraints with `project`, or without it, by watching how the loop clamps weights.
 
         Args:
@@ -124,14 +124,9 @@ class WeightConstraints:
         self._project = project
         self._expects_session_step = expects_session_step
         if project is None:
-            pre_step_hook.add_listener(self._before_optimizer_step)
-            post_step_hook.add_listener(self._after_optimizer_step)
-
-    def close(self) -> None:
-        """Stop watching the training loop for changes to the weights after optimizer steps."""
-        pre_step_hook.remove_listener(self._before_optimizer_step)
-        post_step_hook.remove_listener(self._after_optimizer_step)
-        self._end_probe()
+            patches.before_step(self._before_optimizer_step)
+            patches.after_step(self._after_optimizer_step)
+            patches.callback(self._end_probe)
 
     def apply(self) -> None:
         """Call the user's projection or reapply the loop's observed clamping, after LOSCAR has changed the weights."""

@@ -1,4 +1,4 @@
-"""Patches `DataLoader` iterators, to learn which batches a script reads and to stop loading them after the run."""
+"""Stops the loading of batches after the end of the run. The patch of `DataLoader` iterators in `LoopGate` calls it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
-import torch
 from torch.utils.data import IterableDataset
 
-from loscar._attach.loop_gate import LoopGate
 from loscar._torch.private_api import LoaderIterator
 
 
@@ -27,7 +25,7 @@ class _FirstBatch:
 _lengths: WeakKeyDictionary[LoaderIterator, int] = WeakKeyDictionary()
 
 
-def _length(iterator: LoaderIterator) -> int:
+def epoch_length(iterator: LoaderIterator) -> int:
     """Return the number of batches in an epoch, or 0 if it is unknown. A sampler may take long to count them."""
     if iterator not in _lengths:
         _lengths[iterator] = 0
@@ -36,45 +34,21 @@ def _length(iterator: LoaderIterator) -> int:
     return _lengths[iterator]
 
 
-class LoaderWatcher:
+class BatchRepeater:
     """After the run has finished, makes training loaders repeat one batch, because no batch is trained anymore.
 
     An epoch keeps its length, so the script's step counter reaches the value at which it saves. A loader counts as a
     training loader once a training pass has followed one of the epoch's batches. Streams of unknown length are loaded
     as usual.
-
-    Args:
-        get_gate: Returns the object that skips the script's passes, if there is one.
-
-    Attributes:
-        latest: The dataset that was read most recently, or None.
     """
 
-    def __init__(self, get_gate: Callable[[], LoopGate | None]) -> None:
-        self.latest: Any = None
-        self._get_gate = get_gate
+    def __init__(self) -> None:
         self._first_batches: WeakKeyDictionary[LoaderIterator, _FirstBatch] = WeakKeyDictionary()
-        self._original_next = LoaderIterator.__next__
 
-    def start(self) -> None:
-        def next_batch(iterator: LoaderIterator) -> Any:
-            self.latest = iterator._dataset
-            gate = self._get_gate()
-            if gate is None or gate.loop is None or not torch.is_grad_enabled():
-                return self._original_next(iterator)
-            if gate.is_skipping_all:
-                return self._next_after_run(iterator, gate.loop.num_passes)
-            gate.before_loading()
-            batch = self._original_next(iterator)
-            length = _length(iterator)
-            gate.on_batch_loaded(batch, (iterator._num_yielded - 1, length) if length else None)
-            return batch
-
-        LoaderIterator.__next__ = next_batch  # type: ignore[method-assign, assignment]
-
-    def _next_after_run(self, iterator: LoaderIterator, num_passes: int) -> Any:
-        if not _length(iterator):
-            return self._original_next(iterator)
+    def next_batch(self, load: Callable[[LoaderIterator], Any], iterator: LoaderIterator, num_passes: int) -> Any:
+        """Return `load(iterator)` or a copy of an earlier batch. `num_passes` counts the training passes so far."""
+        if not epoch_length(iterator):
+            return load(iterator)
         # With persistent workers, one iterator serves all epochs.
         first = self._first_batches.get(iterator) if iterator._num_yielded else None
         if first is not None and num_passes > first.num_passes:
@@ -82,14 +56,9 @@ class LoaderWatcher:
                 raise StopIteration
             iterator._num_yielded += 1
             return deepcopy(first.batch)  # The script may change a batch in place.
-        batch = self._original_next(iterator)
+        batch = load(iterator)
         if first is None:
             self._first_batches.pop(iterator, None)
             with suppress(Exception):  # A batch that cannot be copied is not repeated.
                 self._first_batches[iterator] = _FirstBatch(deepcopy(batch), num_passes)
         return batch
-
-    def close(self) -> None:
-        LoaderIterator.__next__ = self._original_next  # type: ignore[method-assign]
-        self._first_batches.clear()
-        self.latest = None
