@@ -22,6 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
+from loscar._attach.deferred_session import DeferredSession
 from loscar._attach.loop import POSITION_KEY
 from loscar._attach.loop_gate import LoopGate
 from loscar._attach.model_discovery import (
@@ -36,7 +37,6 @@ from loscar._attach.model_discovery import (
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.trainer_loops import is_tuning, separate_trainer_checkpoints
-from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import parameters_of
@@ -59,7 +59,7 @@ class RunFinishedExit(SystemExit):
     """Exits the `attach` block or the process when the run finishes. Libraries do not catch a `SystemExit`."""
 
 
-class AttachContext:
+class AttachContext(DeferredSession):
     """The context manager of `loscar.attach`, which joins a run just before the first optimizer step in its block.
 
     Args:
@@ -80,27 +80,19 @@ class AttachContext:
         options: dict[str, Any],
         on_join: Callable[[Session], None] = lambda _: None,
     ) -> None:
-        self.session: Session | None = None
-        self._servers = servers
+        super().__init__(servers, **options)
         self._exit_on_finish = exit_on_finish
-        self._options = options
         self._on_join = on_join
         self._batches = BatchFingerprinter()
         self._schedule: ScheduleCutOffCheck | None = None
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
-        self._gate: LoopGate | None = None
         self._patches = Patches()
 
     @property
     def finished(self) -> bool:
         """Whether the run has finished. The model then holds the final global model."""
         return self.session is not None and self.session.finished
-
-    @property
-    def progress(self) -> float | None:
-        """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
-        return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
         check_private_api()
@@ -116,15 +108,13 @@ class AttachContext:
     ) -> bool:
         self._patches.close()
         self._batches.observe(observing=False)
-        if self._gate is not None:
-            self._gate.close(error)
+        self._close_gate(error)
         run_finished = exc_type is RunFinishedExit
         if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
             self.send_remaining_progress()
-        if self.session is not None:
-            self.session.__exit__(*((None, None, None) if run_finished else (exc_type, error, traceback)))
-        elif error is None:
+        if self.session is None and error is None:
             raise no_optimizer_step_error()
+        self._exit_session(None if run_finished else error)
         return run_finished
 
     def send_remaining_progress(self) -> None:
@@ -146,11 +136,12 @@ class AttachContext:
         optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
             if is_tuning():
-                self._restart_gate()
+                self._close_gate()  # The passes so far are not part of the training.
+                self._gate = LoopGate()
             elif is_in_backward():
                 after_backward(partial(self._join_after_step, optimizer))
             else:
-                self._join(optimizer)
+                self._find_model_and_join(optimizer)
             return
         step_counter = self.session.internals.step_counter
         if optimizer is not step_counter.optimizer and optimizer not in self._unrelated:
@@ -167,18 +158,10 @@ class AttachContext:
         if self._gate is not None:
             self._gate.explain(error)
 
-    def _restart_gate(self) -> None:
-        """Forget the passes so far, because they are not part of the training."""
-        assert self._gate is not None
-        self._gate.close()
-        self._gate = LoopGate()
-
     def _join_after_step(self, optimizer: Optimizer) -> None:
         """Join at the end of the first backward pass in which optimizers have stepped, and count it as one step."""
         if self.session is None:
-            self._join(optimizer)
-            assert self.session is not None
-            self.session.internals.step_counter.on_optimizer_step(optimizer)
+            self._find_model_and_join(optimizer).internals.step_counter.on_optimizer_step(optimizer)
 
     def _start_gate_if_needed(self, session: Session, optimizer: Optimizer) -> None:
         """Begin to skip passes if the run splits the script's work or has finished."""
@@ -191,8 +174,7 @@ class AttachContext:
         elif session.status.splits_work:
             self._gate.start(session, optimizer)
         else:
-            self._gate.close()  # Training runs without any patches until the run has finished.
-            self._gate = None
+            self._close_gate()  # Training runs without any patches until the run has finished.
 
     def _on_other_optimizer(self, optimizer: Optimizer, session: Session) -> None:
         """Handle a step of an optimizer other than the one whose steps count as the worker's training steps.
@@ -222,12 +204,12 @@ class AttachContext:
         self._last_step_of.pop(optimizer)
         session.register_optimizer(optimizer)
 
-    def _join(self, optimizer: Optimizer) -> None:
+    def _find_model_and_join(self, optimizer: Optimizer) -> Session:
         gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
         with single_search(torch.nn.Module, Optimizer, LRScheduler, Session, *_tokenizer_classes()):
-            self._join_with_live_objects(optimizer)
+            return self._join_with_live_objects(optimizer)
 
-    def _join_with_live_objects(self, optimizer: Optimizer) -> None:
+    def _join_with_live_objects(self, optimizer: Optimizer) -> Session:
         """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
         others = _group_with_live_optimizers(optimizer)
         if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
@@ -244,27 +226,27 @@ class AttachContext:
             is_resumed = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
             tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()] if is_resumed else []
             own_checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
-            metadata = {**self._script_metadata(), **(self._options.get("metadata") or {})}
-            self.session = join(self._servers, model, optimizer=optimizer, **{**self._options, "metadata": metadata})
-            self.session.__enter__()
+            session = self._join(model, self._script_metadata(), optimizer=optimizer, state_dict=self._initial_state)
+            session.__enter__()
         finally:
             for p in frozen:
                 p.requires_grad_(False)
-        log.info("%s joined run %s with %s", self.session.name, self.session.status.run_name, type(model).__name__)
-        servers = self.session.internals.servers
+        log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
+        servers = session.internals.servers
         # In a run that splits the work, the batches must be equal, and a worker may finish before the last step.
         if servers is not None and not servers.status.splits_work:
             self._batches.on_join(servers)
             self._schedule = ScheduleCutOffCheck()
-        self._on_join(self.session)
-        self._start_gate_if_needed(self.session, optimizer)
+        self._on_join(session)
+        self._start_gate_if_needed(session, optimizer)
         splitter = None if self._gate is None or self._gate.loop is None else self._gate.loop.splitter
         if own_checkpoint and splitter is not None and splitter.try_take_lead():
             log.info("continuing from the script's own checkpoint, because the server has no later one")
             for tensor, values in own_checkpoint:  # Joining has replaced them by the older global model.
                 tensor.data.copy_(values)
-            flat_model = self.session.internals.flat_model
+            flat_model = session.internals.flat_model
             flat_model.shadow_weights.reset_to_model(flat_model.storages)
+        return session
 
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""

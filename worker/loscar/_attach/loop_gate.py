@@ -120,8 +120,6 @@ class LoopGate:
 
     def close(self, error: BaseException | None = None) -> None:
         """Undo all patches. If the script has failed with `error` because of a skipped pass, add a note to it."""
-        if self not in _open_gates:
-            return
         _open_gates.remove(self)
         self._patches.close()
         if self._session is not None:
@@ -317,16 +315,3 @@ def should_compute(batch: object = None) -> bool:
         ...         optimizer.zero_grad()
     """
     return _open_gates[-1].should_compute(batch, sys._getframe(1)) if _open_gates else True
-
-
-def start_gate_if_splitting(session: Session, optimizer: Optimizer) -> LoopGate | None:
-    """Return a started gate for a trainer's callback if the run splits the work, and otherwise None."""
-    if session.finished or not session.status.splits_work:
-        return None
-    gate = LoopGate(watches_loaders=False)
-    try:
-        gate.start(session, unwrap_optimizer(optimizer))
-    except BaseException as error:
-        gate.close(error)
-        raise
-    return gate

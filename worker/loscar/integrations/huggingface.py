@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 import torch
 from accelerate.data_loader import SeedableRandomSampler, get_sampler
-from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 from typing_extensions import Self
 
-from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
-from loscar._join import join
+from loscar._attach.deferred_session import DeferredSession
 from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
-from loscar.session import Session
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")
@@ -32,7 +28,7 @@ STATE_FILE = "loscar.pt"
 """Name of the file with the session's state in each checkpoint directory."""
 
 
-class LoscarCallback(TrainerCallback):
+class LoscarCallback(DeferredSession, TrainerCallback):
     """A `Trainer` callback that joins a run when training begins and stops the trainer when the run finishes.
 
     If the trainer stops first, the worker stays in the run until it finishes, so `train()` returns with the final
@@ -60,6 +56,7 @@ class LoscarCallback(TrainerCallback):
 
     Attributes:
         session: The session of the latest `train()`, or None before the first.
+        progress: The completed fraction of the run: 0 before joining, and None if the run has no fixed length.
 
     Raises:
         ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP.
@@ -80,21 +77,11 @@ class LoscarCallback(TrainerCallback):
     """
 
     def __init__(self, servers: str | None, **options: Any) -> None:
-        self.session: Session | None = None
-        self._servers = servers
-        self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
-        self._options = options
-        self._global_model_scope = ExitStack()  # Open while the module holds the global model.
-        self._gate: LoopGate | None = None
+        super().__init__(servers, **options)
         self._stopped = False  # Whether this worker has taken its last step.
         self._start = 0, 0.0  # The trainer's step and the run's progress at the time of joining.
         self._bar: tqdm[Any] | None = None
         self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
-
-    @property
-    def progress(self) -> float | None:
-        """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
-        return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
         return self
@@ -102,10 +89,7 @@ class LoscarCallback(TrainerCallback):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._close_gate(error)
-        self._global_model_scope.__exit__(exc_type, error, traceback)
-        if self.session is not None:
-            self.session.__exit__(exc_type, error, traceback)
+        self._exit_session(error)
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         # `train` looks for a checkpoint before the next callback. A worker that has none starts from another worker's.
@@ -126,32 +110,26 @@ class LoscarCallback(TrainerCallback):
         if self.session is not None:
             self.session.close()
         args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, self._options.get("name"))
-        saved, self._initial_state = self._initial_state, None
+        saved = self._initial_state
         file = _checkpoint_dir(args, state) / STATE_FILE
         if saved is None and state.global_step and file.exists():
             saved = torch.load(file, weights_only=True)
         elif saved is None and state.global_step:
             log.warning("%s does not exist, so this worker joins as a new one", file)
-        model: nn.Module = kwargs["model"]
         loader = kwargs["train_dataloader"]
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
-        metadata |= self._options.get("metadata") or {}
-        self.session = join(self._servers, model, state_dict=saved, **{**self._options, "metadata": metadata})
+        session = self._join(kwargs["model"], metadata, state_dict=saved)
         self._stopped = False
         self._start = state.global_step, self.progress or 0.0
         self._bar = None
-        self._gate = start_gate_if_splitting(self.session, kwargs["optimizer"])
+        self._start_gate_if_splitting(session, kwargs["optimizer"])
         if self._gate is not None:  # All workers follow the trainer's own data order and schedule.
             return
         sampler = get_sampler(loader)
         if isinstance(sampler, SeedableRandomSampler):  # All workers would otherwise use the same seed.
-            sampler.initial_seed += 1_000_003 * self.session.slot  # A large stride, because the epoch is added too.
+            sampler.initial_seed += 1_000_003 * session.slot  # A large stride, because the epoch is added too.
         if isinstance(kwargs["lr_scheduler"], LambdaLR):
             self._stretch_schedule(kwargs["lr_scheduler"], state.max_steps)
-
-    def _close_gate(self, error: BaseException | None = None) -> None:
-        if self._gate is not None:
-            self._gate.close(error)
 
     def _stretch_schedule(self, scheduler: LambdaLR, steps: int) -> None:
         """Stretch a schedule that was made for `steps` steps over the length of the run."""

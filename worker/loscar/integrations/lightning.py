@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -12,18 +12,16 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 
-from loscar._attach.loop_gate import LoopGate, start_gate_if_splitting
-from loscar._join import join
+from loscar._attach.deferred_session import DeferredSession
 from loscar._shared_paths import on_first_rank, separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
-from loscar.session import Session
 from loscar_core.errors import ConfigError
 from loscar_proto.system.claims import try_claim
 
 log = logging.getLogger("loscar.worker")
 
 
-class LoscarCallback(Callback):
+class LoscarCallback(DeferredSession, Callback):
     """A Lightning callback that joins a run when training starts and stops the trainer when the run finishes.
 
     If the trainer stops first, the worker stays in the run until it finishes, so `fit` returns with the final global
@@ -43,6 +41,7 @@ class LoscarCallback(Callback):
 
     Attributes:
         session: The session of the latest `fit`, or None before the first.
+        progress: The completed fraction of the run: 0 before joining, and None if the run has no fixed length.
 
     Raises:
         ConfigError: From `fit`, if several processes use a strategy other than DDP.
@@ -67,19 +66,9 @@ class LoscarCallback(Callback):
     """
 
     def __init__(self, servers: str | None, **options: Any) -> None:
-        self.session: Session | None = None
-        self._servers = servers
-        self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
-        self._options = options
-        self._gate: LoopGate | None = None
+        super().__init__(servers, **options)
         self._optimizer_steps = 0
-        self._global_model_scope = ExitStack()  # Open while the module holds the global model.
         self._is_validating = False
-
-    @property
-    def progress(self) -> float | None:
-        """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
-        return 0.0 if self.session is None else self.session.progress
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.world_size > 1 and not isinstance(trainer.strategy, DDPStrategy):
@@ -87,15 +76,13 @@ class LoscarCallback(Callback):
                 f"a trainer of several processes needs DDP to join, not {type(trainer.strategy).__name__}"
             )
         state = self._own_state(trainer, separate_lightning_checkpoints(trainer, self._options.get("name")))
-        self._initial_state = None
         owners = (pl_module, getattr(trainer, "datamodule", None))
         metadata = dataset_metadata(trainer.train_dataloader)
         metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
-        metadata |= self._options.get("metadata") or {}
-        self.session = join(self._servers, pl_module, state_dict=state, **{**self._options, "metadata": metadata})
+        session = self._join(pl_module, metadata, state_dict=state)
         self._optimizer_steps = trainer.global_step
-        self._gate = start_gate_if_splitting(self.session, trainer.optimizers[0])
-        trainer.should_stop = trainer.should_stop or self.session.finished
+        self._start_gate_if_splitting(session, trainer.optimizers[0])
+        trainer.should_stop = trainer.should_stop or session.finished
 
     def _own_state(self, trainer: Trainer, own_dirs: Mapping[Path, Path]) -> Mapping[str, Any] | None:
         """Return the session state to resume from, which is not in the loaded checkpoint if that is another worker's.
@@ -149,15 +136,10 @@ class LoscarCallback(Callback):
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._is_validating = False
-        if self._gate is not None:
-            self._gate.close(exception)
-        self._global_model_scope.__exit__(type(exception), exception, exception.__traceback__)
-        if self.session is not None:
-            self.session.__exit__(type(exception), exception, exception.__traceback__)
+        self._exit_session(exception)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        if self._gate is not None:
-            self._gate.close()
+        self._close_gate()
         if self.session is not None:
             self.session.close()
 
