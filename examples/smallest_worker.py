@@ -166,8 +166,8 @@ def encode(values: np.ndarray, dtype: str) -> bytes:
     return b"".join(scales) + (packed << np.arange(0, 8, 8 // per_byte, "u1")).sum(1, dtype="u1").tobytes()
 
 
-def decode(data: bytes, dtype: str, max_count: int) -> np.ndarray:
-    """Decode a message's values to float32. `max_count` is the number of values that remain in the bucket."""
+def decode(data: bytes, dtype: str, count: int) -> np.ndarray:
+    """Decode the `count` values of a bucket to float32."""
     if dtype == "float32":
         return np.frombuffer(data, "<f4")
     if dtype == "bfloat16":
@@ -176,21 +176,19 @@ def decode(data: bytes, dtype: str, max_count: int) -> np.ndarray:
         groups = [data[i : i + 516] for i in range(0, len(data), 516)]
         return np.concatenate([np.frombuffer(group[4:], "i1") * np.frombuffer(group[:4], "<f4") for group in groups])
     per_byte, size = 8 // int(dtype[3:]), GROUP_SIZE[dtype]
-    if len(data) != 2 * ceil_div(max_count, size) + ceil_div(max_count, per_byte):
-        max_count = len(data) // (2 + size // per_byte) * size  # More chunks follow, so all groups are full.
-    headers = np.frombuffer(data, "<u2", ceil_div(max_count, size))
+    headers = np.frombuffer(data, "<u2", ceil_div(count, size))
     is_sparse = headers & (dtype != "int4")
     scales = decode((headers - is_sparse).tobytes(), "bfloat16", 0)
     packed = np.frombuffer(data, "u1", offset=2 * scales.size)
-    codes = (packed[:, None] >> np.arange(0, 8, 8 // per_byte, "u1") & len(LEVELS[dtype]) - 1).reshape(-1)[:max_count]
+    codes = (packed[:, None] >> np.arange(0, 8, 8 // per_byte, "u1") & len(LEVELS[dtype]) - 1).reshape(-1)[:count]
     levels = np.array(LEVELS[dtype], np.float32)[codes]
     if is_sparse.any():
-        signs = np.repeat(is_sparse * np.where(np.signbit(scales), -1, 1), size)[:max_count]
+        signs = np.repeat(is_sparse * np.where(np.signbit(scales), -1, 1), size)[:count]
         levels[signs != 0] = (signs * np.array(SPARSE_LEVELS[dtype])[codes])[signs != 0]
-    groups = levels[: max_count // size * size].reshape(-1, size)
+    groups = levels[: count // size * size].reshape(-1, size)
     if (rotated := np.flatnonzero((np.signbit(scales) > is_sparse)[: len(groups)])).size:
         groups[rotated] = groups[rotated] @ ROTATION + 0.0  # Adding zero turns -0 into 0.
-    return levels * np.repeat(np.abs(scales), size)[:max_count]
+    return levels * np.repeat(np.abs(scales), size)[:count]
 
 
 def unpack(chunk: pb.SnapshotChunk) -> np.ndarray:
@@ -317,14 +315,13 @@ class Member:
     def on_aggregate_chunk(self, m: pb.AggregateChunk) -> None:
         size = bucket_size(self.sent.size)
         start = m.bucket * size
-        remaining = min(size, self.sent.size - start) - m.offset
         if m.values:  # empty if the snapshot that is being received will cover this bucket
-            values = decode(m.values, self.plan.wire_dtype, remaining)
-            self.average[start + m.offset : start + m.offset + values.size] = values
-        if m.offset == 0:  # The slot's bit refers to this worker only if the roster assigns it the slot.
-            bits = np.unpackbits(np.frombuffer(m.included, np.uint8), bitorder="little")
-            owns_slot = self.slot < len(self.roster) and self.roster[self.slot] == self.incarnation
-            self.included[start : start + size] = owns_slot and self.slot < bits.size and bits[self.slot]
+            count = min(size, self.sent.size - start)
+            self.average[start : start + count] = decode(m.values, self.plan.wire_dtype, count)
+        # The slot's bit refers to this worker only if the roster assigns it the slot.
+        bits = np.unpackbits(np.frombuffer(m.included, np.uint8), bitorder="little")
+        owns_slot = self.slot < len(self.roster) and self.roster[self.slot] == self.incarnation
+        self.included[start : start + size] = owns_slot and self.slot < bits.size and bits[self.slot]
 
     def on_commit(self, m: pb.Commit) -> None:
         s, old = self.indices, self.replica[self.indices]

@@ -9,7 +9,6 @@ A vector may be split at multiples of `QUANTIZATION_BLOCK_SIZE` without changing
 
 from __future__ import annotations
 
-import bisect
 import math
 from enum import Enum
 
@@ -58,28 +57,6 @@ def payload_size(wire_dtype: WireDtype, count: int) -> int:
     if count < 0:
         raise MalformedMessageError(f"a count of values cannot be {count}")
     return wire_dtype.codec.size(count)
-
-
-def value_count(wire_dtype: WireDtype, size: int, max_count: int) -> int:
-    """Return the number of values in a payload of `size` bytes.
-
-    With int4, int2 and int1, several counts have the same size. The result is `max_count`, the number of values still
-    expected, if that fits, and otherwise the largest count that fits.
-
-    Raises:
-        MalformedMessageError: If no number of values has this size.
-    """
-    if max_count >= 0 and payload_size(wire_dtype, max_count) == size:
-        return max_count
-    full_blocks, rest = divmod(size, payload_size(wire_dtype, QUANTIZATION_BLOCK_SIZE))
-    count = (
-        full_blocks * QUANTIZATION_BLOCK_SIZE
-        + bisect.bisect_right(range(QUANTIZATION_BLOCK_SIZE), rest, key=wire_dtype.codec.size)
-        - 1
-    )
-    if count < 0 or payload_size(wire_dtype, count) != size:
-        raise MalformedMessageError(f"no number of {wire_dtype.value} values takes {size} bytes")
-    return count
 
 
 def encode(values: Floats, wire_dtype: WireDtype) -> Payload:

@@ -1,4 +1,4 @@
-"""Compresses the indices of a top-k chunk.
+"""Compresses the indices of a top-k bucket.
 
 The gaps between the indices, g = index - previous - 1, are written as little-endian uint32 values in four byte planes,
 lowest first, and compressed as one raw DEFLATE stream (RFC 1951). See "Topk" in proto/SPEC.md.

@@ -30,7 +30,7 @@ class LocalSgd(Method):
 
 @dataclass(frozen=True)
 class Blend(Method):
-    """Streaming DiLoCo's merge (arXiv 2501.18512): blends the late average of a fragment with the current values.
+    """Streaming DiLoCo's merge (arXiv 2501.18512): blends the late average of some weights with the current values.
 
     Attributes:
         keep: Weight of the current parameters, in [0, 1); 0 overwrites them.

@@ -1,7 +1,7 @@
-"""Divides a round into buckets, and a bucket into chunks.
+"""Divides a round into buckets.
 
 A bucket is aggregated as a unit, as in DDP, so that a round is pipelined: the aggregates of the first buckets are
-downloaded while the last buckets are still being uploaded. A chunk is the slice of a bucket that one message holds.
+downloaded while the last buckets are still being uploaded. One message holds one bucket.
 
 A bucket has a quarter of the selected coordinates, but between 2^14 and 2^18. In a top-k round, a bucket is a range of
 2^22 coordinates, regardless of how many of them are sent. The model's buffers follow in further buckets, as float32.
@@ -10,10 +10,8 @@ These start small and grow, because the buffers that change come first and an un
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 
-from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.units import ceil_div
 
@@ -25,14 +23,12 @@ class Bucket:
     Attributes:
         start: First position of the bucket in the round's selection, or in the buffer vector if `is_buffer`.
         stop: Position after the bucket's last one.
-        alignment: The bucket's chunks start at multiples of this value.
     """
 
     index: int
     start: int
     stop: int
     is_buffer: bool = False
-    alignment: int = QUANTIZATION_BLOCK_SIZE
 
     @property
     def size(self) -> int:
@@ -52,20 +48,10 @@ def make_buckets(
     quarter = ceil_div(num_selected, 4 * alignment) * alignment
     bucket_size = bucket_size or min(sizes.max_bucket_size, max(sizes.min_bucket_size, quarter))
     for start in range(0, num_selected, bucket_size):
-        buckets.append(Bucket(len(buckets), start, min(start + bucket_size, num_selected), alignment=alignment))
+        buckets.append(Bucket(len(buckets), start, min(start + bucket_size, num_selected)))
     start = 0
     while start < buffer_size:
         stop = min(start + min(max(sizes.min_buffer_bucket_size, start), sizes.max_bucket_size), buffer_size)
-        buckets.append(Bucket(len(buckets), start, stop, is_buffer=True, alignment=alignment))
+        buckets.append(Bucket(len(buckets), start, stop, is_buffer=True))
         start = stop
     return tuple(buckets)
-
-
-def chunk_ranges(bucket: Bucket, max_positions: int) -> Iterator[tuple[int, int]]:
-    """Split a bucket into chunks, and yield (offset, length) of each.
-
-    The length is `max_positions`, rounded to a multiple of `bucket.alignment`.
-    """
-    step = max(bucket.alignment, max_positions // bucket.alignment * bucket.alignment)
-    for offset in range(0, bucket.size, step):
-        yield offset, min(step, bucket.size - offset)

@@ -184,23 +184,20 @@ LOSS_WINDOW_STEPS = 16
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """One chunk of a worker's update for a round.
+    """One bucket of a worker's update for a round.
 
-    The counts of steps and samples are set only in the first chunk of bucket 0. `indices`, `base` and `total` are set
-    only in top-k rounds.
+    The counts of steps and samples are set only in bucket 0. `indices` and `count` are set only in top-k rounds.
 
     Attributes:
-        term: Term of the server that the chunk is meant for. A server ignores chunks of earlier terms.
+        term: Term of the server that the message is meant for. A server ignores messages of earlier terms.
         round: Number of the round.
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
-        offset: Position of the chunk's first value in the bucket.
         values: Values in the round's wire dtype, or float32 for buffers.
         checksum: `RoundPlan.checksum` as the worker computed it.
         local_steps: Optimizer steps since the worker's previous contribution.
         overlap_steps: Optimizer steps between the previous contribution and its merge.
-        indices: compressed coordinates of the values.
-        base: Coordinate to which `indices` are relative.
-        total: Number of values in all chunks of the bucket.
+        indices: Compressed coordinates of the values, relative to the start of the bucket.
+        count: Number of values.
         total_steps: The worker's step count when it copied the values.
         update_steps: Steps that the update contains, that is, since a round last included these coordinates.
         samples_per_step: Samples or tokens in one of the worker's recent steps; 0 if unknown.
@@ -213,14 +210,12 @@ class Contribution:
     term: int
     round: int
     bucket: int
-    offset: int
     values: Payload
     checksum: int
     local_steps: int = 0
     overlap_steps: int = 0
     indices: bytes = b""
-    base: int = 0
-    total: int = 0
+    count: int = 0
     total_steps: int = 0
     update_steps: int = 0
     samples_per_step: int = 0
@@ -574,27 +569,23 @@ class RosterChange:
 
 @dataclass(frozen=True, slots=True)
 class AggregateChunk:
-    """One chunk of a round's aggregate: the update of the global model, or the new values of the buffers.
+    """One bucket of a round's aggregate: the update of the global model, or the new values of the buffers.
 
     Attributes:
         round: Number of the round.
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
-        offset: Position of the chunk's first value in the bucket.
         values: Encoded values. They are empty for unchanged buffers, and for a bucket that a snapshot will cover.
-        included: Bitmap of the workers whose contributions the bucket includes. Only its first chunk has it.
+        included: Bitmap of the workers whose contributions the bucket includes.
         indices: In a top-k round, the compressed coordinates of the values.
-        base: In a top-k round, the coordinate to which `indices` are relative.
-        total: In a top-k round, the number of values in all chunks of the bucket.
+        count: In a top-k round, the number of values.
     """
 
     round: int
     bucket: int
-    offset: int
     values: Payload
     included: bytes = b""
     indices: bytes = b""
-    base: int = 0
-    total: int = 0
+    count: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,10 +54,10 @@ def to_bytes(values: Floats) -> bytes:
     return values.astype("<f4", copy=False).tobytes()
 
 
-def from_bytes(payload: bytes | memoryview) -> Floats:
-    """Return a read-only float32 view of a payload. Raise MalformedMessageError if its size is no multiple of 4."""
-    if len(payload) % 4:
-        raise MalformedMessageError(f"buffer values must take a multiple of 4 bytes, got {len(payload)}")
+def from_bytes(payload: bytes | memoryview, count: int) -> Floats:
+    """Return a read-only float32 view of a payload. Raise MalformedMessageError unless it has `count` values."""
+    if len(payload) != 4 * count:
+        raise MalformedMessageError(f"{count} buffer values take {4 * count} bytes, not {len(payload)}")
     return np.frombuffer(payload, "<f4").astype(np.float32, copy=False)
 
 

@@ -90,7 +90,7 @@ class TensorSpec:
         return (self.name, *self.aliases) if self.persistent else self.aliases
 
     def slice(self, start: int, stop: int) -> TensorSpec:
-        """Return the values [start, stop) as a flat tensor, with a name like `weight[0:100 of 20x10]` if it is cut."""
+        """Return the values [start, stop) as a flat tensor, with a name like `weight[0:100 of 20x10]` for a part."""
         if stop - start == self.size:
             return self
         shape = "x".join(map(str, self.shape))

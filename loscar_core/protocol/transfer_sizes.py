@@ -51,8 +51,7 @@ class TransferSizes:
         min_buffer_bucket_size: Size of the first bucket of buffers. Each later bucket is as large as all earlier ones
             together, up to `max_bucket_size`.
         top_k_bucket_size: Length of the coordinate range that forms one bucket of a top-k round.
-        alignment: Chunks start at multiples of this value, so that no quantization block spans two chunks.
-        message_bytes: Approximate size of a contribution or aggregate message until the bandwidth has been measured.
+        alignment: The size of a bucket is rounded up to a multiple of this value, to fill its quantization blocks.
         snapshot_chunk_size: Number of values in one message of a snapshot.
         min_snapshot_chunk_size: Number of values that a catch-up queues at first, and at least on a slow link.
         max_snapshot_growth: Multiple of `snapshot_chunk_size` that a catch-up queues at a time on a fast link.
@@ -68,7 +67,6 @@ class TransferSizes:
     top_k_bucket_size: int = 1 << 22
     alignment: int = QUANTIZATION_BLOCK_SIZE
 
-    message_bytes: int = 1 << 18
     snapshot_chunk_size: int = 1 << 16
     min_snapshot_chunk_size: int = 1 << 12
     max_snapshot_growth: int = 16

@@ -27,18 +27,16 @@ class ContributionBuilder:
         rounder: Rounds values of the global model to the precision of the model's tensors.
         unsent_steps: Counts the optimizer steps that a contribution contains.
         run_steps: Places the worker's steps in the run's step count.
-        message_bytes: Approximate size of one message, which the connection adapts to its bandwidth.
         bytes_up: Payload bytes of all contributions, including those from before the worker was resumed.
         loss, num_edits: The values of these fields in the next contribution.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
-    def __init__(self, layout: Layout, message_bytes: int, bytes_up: int = 0) -> None:
+    def __init__(self, layout: Layout, bytes_up: int = 0) -> None:
         self.rounder = LowPrecisionRounder(layout.parameters)
         self._buffer_rounder = LowPrecisionRounder(layout.buffers)
         self.unsent_steps = UnsentSteps(layout.num_parameters)
         self.run_steps = RunSteps()
-        self.message_bytes = message_bytes
         self.bytes_up = bytes_up
         self.loss: float | None = None
         self.num_edits = 0
@@ -82,7 +80,6 @@ class ContributionBuilder:
                 samples_per_step=samples_per_step,
                 run_steps=0 if values is None else run_steps,
                 missed_steps=self.run_steps.missed,
-                message_bytes=self.message_bytes,
             )
         except NonFiniteError as error:
             raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None

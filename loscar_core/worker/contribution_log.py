@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from loscar_core.compression.dtypes import value_count
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
@@ -84,9 +83,7 @@ class ContributionRecord:
         for message in self.messages:
             bucket = self.buckets[message.bucket]
             if message.values and not bucket.is_buffer and mask >> bucket.index & 1:
-                start = bucket.start + message.offset
-                count = value_count(vector.dtype, len(message.values), bucket.stop - start)
-                vector.insert(start, count, message.values)
+                vector.insert(bucket.start, bucket.size, message.values)
         return vector
 
     def buckets_in_mask(self, mask: int) -> list[Bucket]:

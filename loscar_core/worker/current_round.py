@@ -8,22 +8,21 @@ from dataclasses import replace
 import numpy as np
 
 from loscar_core.compression.dtypes import (
-    WireDtype,
+    Payload,
     encode,
     require_finite,
     validate_payload,
-    value_count,
 )
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError, NonFiniteError
-from loscar_core.protocol.buckets import Bucket, chunk_ranges
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.model_buffers import from_bytes, to_bytes
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.topk_chunks import SparseBucket, encode_sparse_chunks
+from loscar_core.protocol.sparse_buckets import decode_sparse_bucket, encode_sparse_bucket
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import Indexer, as_indices, indexer_size
+from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
 from loscar_core.selection.topk import top_k
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import RoundOpened
@@ -43,8 +42,7 @@ class WorkerRound:
         parameter_buckets: The buckets that hold parameters.
         aggregate: The parameters' aggregate at the coordinates `indexer`, as far as it has arrived.
         included: For each bucket, a bitmap of the workers that its aggregate includes.
-        filled: For each bucket, the number of aggregate values that have arrived. For the parameters of a top-k round,
-            it stays 0 until the bucket is complete.
+        received: Indices of the buckets whose aggregate has arrived.
     """
 
     def __init__(
@@ -65,7 +63,7 @@ class WorkerRound:
         self._new_buffers: dict[int, Floats] = {}  # New values of the changed buffer buckets, by bucket index.
         self._skipped_buckets: list[Bucket] = []
         self.included = [b""] * len(self.buckets)
-        self.filled = [0] * len(self.buckets)
+        self.received: set[int] = set()
 
     def request_capture(self, *, contributed: bool, pause_s: float) -> RoundOpened:
         """Return a request that the training thread copy its model for this round. Earlier requests become invalid."""
@@ -87,7 +85,6 @@ class WorkerRound:
         samples_per_step: int = 0,
         run_steps: int = 0,
         missed_steps: int = 0,
-        message_bytes: int,
     ) -> ContributionRecord:
         """Encode this worker's contribution and return its record. The counts become fields of its first message.
 
@@ -98,9 +95,9 @@ class WorkerRound:
         Raises:
             NonFiniteError: If `delta` contains NaN or infinity.
         """
-        template = Contribution(term, self.plan.round, 0, 0, b"", self.checksum)
+        template = Contribution(term, self.plan.round, 0, b"", self.checksum)
         try:
-            record = self._encode(delta, template, message_bytes)
+            record = self._encode(delta, template)
         except NonFiniteError:  # Describe the entire update in the error, and not only one message.
             assert delta is not None
             require_finite(delta, "the model's progress")
@@ -110,12 +107,8 @@ class WorkerRound:
             if not bucket.is_buffer:
                 continue
             changes = None if buffers is None else buffers[bucket.start : bucket.stop]
-            if changes is None or np.isnan(changes).all():
-                messages.append(replace(template, bucket=bucket.index))
-                continue
-            for offset, length in chunk_ranges(bucket, message_bytes // 4):
-                values = to_bytes(changes[offset : offset + length])
-                messages.append(replace(template, bucket=bucket.index, offset=offset, values=values))
+            values = b"" if changes is None or np.isnan(changes).all() else to_bytes(changes)
+            messages.append(replace(template, bucket=bucket.index, values=values))
         messages[0] = replace(
             messages[0],
             local_steps=local_steps,
@@ -130,18 +123,15 @@ class WorkerRound:
         record.terms = {term}
         return record
 
-    def _encode(self, delta: Floats | None, template: Contribution, message_bytes: int) -> ContributionRecord:
-        """Encode the parameter changes `delta` as messages of about `message_bytes`, with the header of `template`."""
-        dtype = self.plan.wire_dtype
-        messages: list[Contribution] = []
+    def _encode(self, delta: Floats | None, template: Contribution) -> ContributionRecord:
+        """Encode the parameter changes `delta` as one message per bucket, with the header of `template`."""
+        messages = []
         for bucket in self.parameter_buckets:
+            payload: Payload = b""
             # The first value usually shows that a bucket has progress, which saves a pass over all of it.
-            if delta is None or not (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
-                messages.append(replace(template, bucket=bucket.index))
-                continue
-            for offset, length in chunk_ranges(bucket, int(message_bytes / dtype.itemsize)):
-                payload = encode(delta[bucket.start + offset :][:length], dtype)
-                messages.append(replace(template, bucket=bucket.index, offset=offset, values=payload))
+            if delta is not None and (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
+                payload = encode(delta[bucket.start : bucket.stop], self.plan.wire_dtype)
+            messages.append(replace(template, bucket=bucket.index, values=payload))
         return ContributionRecord(self.plan, self.candidate_indexer, self.buckets, tuple(messages))
 
     def restore_record(self, messages: Sequence[Contribution]) -> ContributionRecord:
@@ -154,17 +144,9 @@ class WorkerRound:
         for message in messages:
             if not message.values and self._try_fill_zeros(message):
                 continue
-            chunk = AggregateChunk(
-                round=message.round,
-                bucket=message.bucket,
-                offset=message.offset,
-                values=message.values,
-                included=b"",
-                indices=message.indices,
-                base=message.base,
-                total=message.total,
+            self.add_chunk(
+                AggregateChunk(message.round, message.bucket, message.values, b"", message.indices, message.count)
             )
-            self.add_chunk(chunk)
         if not self.is_complete:
             raise MalformedMessageError(f"the saved contribution to round {self.plan.round} is incomplete")
         return ContributionRecord(self.plan, self.indexer, self._buckets_for(self.indexer), tuple(messages))
@@ -174,9 +156,9 @@ class WorkerRound:
         if self.plan.is_top_k or not 0 <= message.bucket < len(self.buckets):
             return False
         bucket = self.buckets[message.bucket]
-        if bucket.is_buffer or message.offset or self.filled[bucket.index]:
+        if bucket.is_buffer or bucket.index in self.received:
             return False
-        self.filled[bucket.index] = bucket.size
+        self.received.add(bucket.index)
         return True
 
     def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
@@ -192,7 +174,7 @@ class WorkerRound:
 
     @property
     def is_complete(self) -> bool:
-        return all(filled == bucket.size for filled, bucket in zip(self.filled, self.buckets, strict=True))
+        return len(self.received) == len(self.buckets)
 
     @property
     def min_contributors(self) -> int:
@@ -200,10 +182,10 @@ class WorkerRound:
         return min(int.from_bytes(bitmap, "little").bit_count() for bitmap in self.included)
 
     def add_chunk(self, chunk: AggregateChunk) -> None:
-        """Store a chunk of the aggregate.
+        """Store one bucket of the aggregate.
 
         Raises:
-            MalformedMessageError: If the chunk is out of order or does not match its bucket.
+            MalformedMessageError: If the bucket has already arrived, or the values do not match it.
             NonFiniteError: If it contains NaN or infinity.
         """
         if not 0 <= chunk.bucket < len(self.buckets):
@@ -211,10 +193,14 @@ class WorkerRound:
                 f"received an aggregate for bucket {chunk.bucket}, but the round has {len(self.buckets)} buckets"
             )
         bucket = self.buckets[chunk.bucket]
-        if bucket.is_buffer:
-            self._add_dense_chunk(bucket, chunk)
-        else:
-            self._add_parameter_chunk(bucket, chunk)
+        if bucket.index in self.received:
+            raise MalformedMessageError(f"received a second aggregate for bucket {bucket.index}")
+        if not bucket.is_buffer:
+            self._add_parameters(bucket, chunk)
+        elif chunk.values:
+            self._new_buffers[bucket.index] = from_bytes(chunk.values, bucket.size)
+        self.included[bucket.index] = chunk.included
+        self.received.add(bucket.index)
 
     def try_skip_chunk(self, chunk: AggregateChunk) -> bool:
         """If `chunk` is an empty placeholder, mark its range of the round's values as skipped and return True.
@@ -232,34 +218,13 @@ class WorkerRound:
         """Return whether the server omitted this round's update for any of these positions in the selection."""
         return any(bucket.start < positions.stop and positions.start < bucket.stop for bucket in self._skipped_buckets)
 
-    def _add_parameter_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
-        self._add_dense_chunk(bucket, chunk)
-
-    def _add_dense_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
-        """Store a chunk of the averaged update that has no indices, because both sides can derive its coordinates."""
+    def _add_parameters(self, bucket: Bucket, chunk: AggregateChunk) -> None:
         if chunk.indices:
             raise MalformedMessageError(
                 f"the aggregate for bucket {bucket.index} has indices, although the plan defines them"
             )
-        dtype = WireDtype.FLOAT32 if bucket.is_buffer else self.plan.wire_dtype
-        filled = self.filled[bucket.index]
-        count = value_count(dtype, len(chunk.values), bucket.size - filled)
-        unchanged = bucket.is_buffer and not chunk.values and filled == 0
-        if chunk.offset != filled or not (unchanged or 0 < count <= bucket.size - filled):
-            raise MalformedMessageError(
-                f"bucket {bucket.index}: got {count} values at offset {chunk.offset}, expected offset {filled}"
-            )
-        if unchanged:
-            count = bucket.size
-        elif bucket.is_buffer:
-            new_values = self._new_buffers.setdefault(bucket.index, np.empty(bucket.size, np.float32))
-            new_values[filled : filled + count] = from_bytes(chunk.values)
-        else:
-            validate_payload(chunk.values, dtype, count)
-            self.aggregate.insert(bucket.start + filled, count, chunk.values)
-        if filled == 0:
-            self.included[bucket.index] = chunk.included
-        self.filled[bucket.index] = filled + count
+        validate_payload(chunk.values, self.plan.wire_dtype, bucket.size)
+        self.aggregate.insert(bucket.start, bucket.size, chunk.values)
 
     def updated_buffers(self, previous: Floats) -> Floats | None:
         """Return a copy of the buffers `previous` with this round's changes, or None if the round changed no buffer."""
@@ -290,10 +255,10 @@ class TopKWorkerRound(WorkerRound):
         sizes: TransferSizes = TransferSizes(),
     ) -> None:
         super().__init__(plan, seed, num_parameters, buffer_size, sizes)
-        self._sparse_buckets: dict[int, SparseBucket] = {}
+        self._sparse_buckets: dict[int, tuple[Indices, Floats]] = {}
         self._union_indices: Indexer | None = None
 
-    def _encode(self, delta: Floats | None, template: Contribution, message_bytes: int) -> ContributionRecord:
+    def _encode(self, delta: Floats | None, template: Contribution) -> ContributionRecord:
         delta = np.zeros(indexer_size(self.candidate_indexer), np.float32) if delta is None else delta
         chosen = top_k(delta, self.plan.count)
         dtype = self.plan.wire_dtype
@@ -304,17 +269,8 @@ class TopKWorkerRound(WorkerRound):
         for bucket in self.parameter_buckets:
             local_bucket = local_buckets[bucket.index]
             positions = slice(local_bucket.start, local_bucket.stop)
-            for chunk in encode_sparse_chunks(bucket, chosen[positions], values[positions], dtype, message_bytes):
-                message = replace(
-                    template,
-                    bucket=bucket.index,
-                    offset=chunk.offset,
-                    values=chunk.values,
-                    indices=chunk.indices,
-                    base=chunk.base,
-                    total=chunk.total,
-                )
-                messages.append(message)
+            empty = replace(template, bucket=bucket.index)
+            messages.append(encode_sparse_bucket(empty, bucket, chosen[positions], values[positions], dtype))
         record = ContributionRecord(self.plan, chosen, local_buckets, tuple(messages))
         record.sent_all_progress = has_zero or not np.abs(values).max() > NEGLIGIBLE_MAGNITUDE
         return record
@@ -336,25 +292,14 @@ class TopKWorkerRound(WorkerRound):
     @property
     def is_complete(self) -> bool:
         if self._union_indices is None and super().is_complete:
-            decoded = [self._sparse_buckets[bucket.index].concatenate() for bucket in self.parameter_buckets]
+            decoded = [self._sparse_buckets[bucket.index] for bucket in self.parameter_buckets]
             self._union_indices = np.concatenate([indices for indices, _ in decoded])
             self.aggregate = EncodedVector.from_float32(np.concatenate([values for _, values in decoded]))
             self._sparse_buckets.clear()
         return self._union_indices is not None
 
-    def _add_parameter_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
-        if self._union_indices is not None:
-            raise MalformedMessageError(f"received an aggregate for bucket {bucket.index}, which is already complete")
-        sparse_bucket = self._sparse_buckets.get(bucket.index)
-        if sparse_bucket is None:
-            sparse_bucket = SparseBucket(bucket, self.plan.wire_dtype, chunk.total)
-            sparse_bucket.add(chunk)
-            self._sparse_buckets[bucket.index] = sparse_bucket
-            self.included[bucket.index] = chunk.included
-        else:
-            sparse_bucket.add(chunk)
-        if sparse_bucket.is_complete:
-            self.filled[bucket.index] = bucket.size
+    def _add_parameters(self, bucket: Bucket, chunk: AggregateChunk) -> None:
+        self._sparse_buckets[bucket.index] = decode_sparse_bucket(chunk, bucket, self.plan.wire_dtype)
 
     def included_values(self, record: ContributionRecord, mask: int) -> EncodedVector | None:
         """Spread the included values of `record` over the union of all workers' coordinates.

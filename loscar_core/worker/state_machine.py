@@ -151,7 +151,7 @@ class WorkerStateMachine:
         self.membership = Membership(name, incarnation, secret, requested_slot=slot)
         self.run = JoinedRun(run_id, finished_run_marker)
         self.progress = RunProgress()
-        self.builder = ContributionBuilder(layout, sizes.message_bytes)
+        self.builder = ContributionBuilder(layout)
 
     @property
     def memory_policy(self) -> MemoryPolicy:
@@ -172,7 +172,7 @@ class WorkerStateMachine:
         open_round = self.open_round
         if open_round is None:
             return 0.0
-        return sum(open_round.filled) / max(1, sum(bucket.size for bucket in open_round.buckets))
+        return len(open_round.received) / len(open_round.buckets)
 
     @property
     def _may_switch_run(self) -> bool:
@@ -211,7 +211,7 @@ class WorkerStateMachine:
         self.membership.resume(name, secret, slot)
         self.run.resume(state.run_id, state.config)
         self.progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
-        self.builder = ContributionBuilder(self.layout, self.builder.message_bytes, bytes_up)
+        self.builder = ContributionBuilder(self.layout, bytes_up)
         self.builder.run_steps.offset = step_offset
 
     def send_ready_message(self) -> list[WorkerMessage]:

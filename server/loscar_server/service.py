@@ -242,7 +242,7 @@ class ParameterService:
         """Queue one chunk of an all-reduce result if the stream is idle, so that it does not delay the rounds."""
         stream = self.streams.by_peer.get(peer)
         if stream is not None and stream.outbox.queued_bytes == 0:
-            max_bytes = stream.outbox.rate_meter.max_message_bytes(self.machine.limits.sizes.message_bytes)
+            max_bytes = stream.outbox.rate_meter.max_message_bytes(1 << 18)
             chunk = self._all_reducer.next_chunk(peer, max_bytes)
             if chunk is not None:
                 stream.outbox.put(encode_server_message(chunk))
@@ -266,7 +266,6 @@ class ParameterService:
             case fx.MemberLeft(departure):
                 self._all_reducer.on_departure(departure, self.clock())
             case fx.RunStarted(position) if self.machine.replica is not None:
-                self._adapt_message_sizes()
                 if position.round > 0:
                     self._all_reducer.on_recovery(self.machine.replica.members, self.clock())
                 if MemoryPolicy.for_model(self.machine.replica.vector.size, self.machine.limits.sizes).compiles_codecs:
@@ -274,7 +273,6 @@ class ParameterService:
                     threading.Thread(target=load_kernels, name="load kernels").start()
             case fx.RoundCommitted(position=position):
                 self.first_round = self.first_round or position.round
-                self._adapt_message_sizes()
             case fx.RunFinished():
                 self._finished_s = self.clock()
                 self.finished.set()
@@ -285,13 +283,6 @@ class ParameterService:
             case _:
                 pass
         self._on_effect(effect)
-
-    def _adapt_message_sizes(self) -> None:
-        default_bytes = self.machine.limits.sizes.message_bytes
-        streams = self.streams.by_peer.items()
-        self.machine.members.set_chunk_sizes(
-            {peer: stream.outbox.rate_meter.max_message_bytes(default_bytes) for peer, stream in streams}
-        )
 
     # --- timers ---------------------------------------------------------------------------------------------
 

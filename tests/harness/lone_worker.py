@@ -21,7 +21,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 
-SIZES = TransferSizes(min_bucket_size=1024, message_bytes=128, memory=MemoryLimits(large_model_size=1000))
+SIZES = TransferSizes(min_bucket_size=1024, memory=MemoryLimits(large_model_size=1000))
 """Sizes under which a model of some thousand parameters is large, and its rounds have several buckets and chunks."""
 
 

@@ -48,9 +48,7 @@ class ObservedContribution(accounting.SentContribution):
         for message in record.messages:
             bucket = record.buckets[message.bucket]
             if bucket.is_buffer and message.values:
-                values = np.frombuffer(message.values, "<f4")
-                span = slice(bucket.start + message.offset, bucket.start + message.offset + values.size)
-                buffers[span] = values
+                buffers[bucket.start : bucket.stop] = np.frombuffer(message.values, "<f4")
         (term,), incarnation = record.terms, engine.membership.incarnation
         indices = record.indices.copy() if record.plan.is_top_k else None
         return cls(

@@ -257,7 +257,7 @@ class ManualWorker:
             for effect in self.pump():
                 if isinstance(effect, AggregateUpdate) and effect.plan.round == plan.round:
                     [commit] = [m for m in self.received if isinstance(m, Commit)]
-                    included = [m.included for m in self.received if isinstance(m, AggregateChunk) and m.offset == 0]
+                    included = [m.included for m in self.received if isinstance(m, AggregateChunk)]
                     return RoundOutcome(effect.new_replica - effect.replica, commit.members, included)
 
     def keep_alive(self) -> None:

@@ -152,7 +152,7 @@ class ScriptedServer:
         selected = current.buckets[bucket]
         dtype = WireDtype.FLOAT32 if selected.is_buffer else current.plan.wire_dtype
         payload = encode(np.full(selected.size, value, np.float32), dtype)
-        message = Contribution(self.machine.terms.current, current.plan.round, bucket, 0, payload, current.checksum)
+        message = Contribution(self.machine.terms.current, current.plan.round, bucket, payload, current.checksum)
         return replace(message, **changes)
 
     def contribute(self, peer: int, value: float = 1.0) -> None:

@@ -10,7 +10,6 @@ SMALL = TransferSizes(
     max_bucket_size=3,
     top_k_bucket_size=9,
     alignment=2,
-    message_bytes=1,
     snapshot_chunk_size=7,
     min_snapshot_chunk_size=2,
     checkpoint_block_size=4,
@@ -18,7 +17,7 @@ SMALL = TransferSizes(
     gather_block_size=3,
     memory=MemoryLimits(large_model_size=7),
 )
-"""Sizes that split everything: rounds into many buckets, buckets and catch-ups into many chunks, the final
+"""Sizes that split everything: rounds into many buckets, catch-ups into many chunks, the final
 round into several rounds, and merges and copies into blocks with steps in between.
 """
 

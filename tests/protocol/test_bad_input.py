@@ -85,8 +85,6 @@ CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
     "selection": ({"checksum": 1}, SelectionMismatchError),
     "coordinates": ({"indices": b"\0\xff"}, SelectionMismatchError),
     "bucket": ({"bucket": 1}, MalformedMessageError),
-    "offset": ({"offset": 1}, MalformedMessageError),
-    "far offset": ({"offset": 1 << 40}, MalformedMessageError),
     "too many": ({"values": bytes(36)}, MalformedMessageError),
     "half a value": ({"values": bytes(30)}, MalformedMessageError),
     "NaN": ({"values": bad_values(np.nan)}, NonFiniteError),
@@ -145,7 +143,6 @@ def test_ready_without_a_position_is_rejected_before_the_first_round() -> None:
     assert isinstance(server.error(1), MalformedMessageError)
 
 
-@pytest.mark.parametrize("bad", ["kind", "total", "offset", "odd", "empty", "long", "nan"])
 def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -> None:
     server = ScriptedServer(limits={"min_workers": 2})
     server.hello(1)
@@ -155,7 +152,6 @@ def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -
     changes: dict[str, dict[str, Any]] = {
         "kind": {"kind": SnapshotKind.REPLICA},
         "total": {"total": 9},
-        "offset": {"offset": 2},
         "odd": {"values": bytes(31)},
         "empty": {"values": b""},
         "long": {"values": bytes(36)},
@@ -172,13 +168,10 @@ def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -
 def test_identical_resent_chunks_are_ignored() -> None:
     server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
     first = server.contribution(1.0)
-    chunks = [replace(first, values=first.values[:8]), replace(first, values=first.values[8:], offset=2)]
     for _ in range(3):
-        for chunk in chunks:
-            server.send(1, chunk)
+        server.send(1, first)
     server.send(2, server.contribution(1.0))  # This completes bucket 0.
-    for chunk in chunks:
-        server.send(1, chunk)
+    server.send(1, first)
     assert not server.closed
     server.send(1, server.contribution(1.0, bucket=1))
     server.send(1, server.contribution(1.0, bucket=1))
@@ -215,12 +208,9 @@ def test_empty_chunk_means_a_bucket_without_progress() -> None:
 @pytest.mark.parametrize(
     ("before", "wrong"),
     [
-        (b"", {"offset": 2, "values": bytes(4)}),
         (b"", {"values": bytes(12)}),
         (bytes(12), {"values": b""}),
         (bytes(8), {"values": b""}),
-        (bytes(8), {"values": b"", "offset": 2}),
-        (None, {"values": b"", "offset": 2}),
     ],
 )
 def test_empty_chunk_must_be_the_only_chunk_of_its_bucket(before: bytes | None, wrong: dict[str, Any]) -> None:

@@ -143,9 +143,9 @@ def valid_messages(target: Target) -> dict[str, WorkerMessage]:
     term = target.honest.engine.progress.term
     return {
         "hello": engine.make_hello(),
-        "contribution": Contribution(term, opened.plan.round, 0, 0, zeros, checksum),
-        "half a contribution": Contribution(term, opened.plan.round, 0, 0, zeros[:16], checksum),
-        "late contribution": Contribution(term, opened.plan.round - 1, 0, 0, zeros, checksum),
+        "contribution": Contribution(term, opened.plan.round, 0, zeros, checksum),
+        "half a contribution": Contribution(term, opened.plan.round, 0, zeros[:16], checksum),
+        "late contribution": Contribution(term, opened.plan.round - 1, 0, zeros, checksum),
         "heartbeat": Heartbeat(1, position.round),
         "ready": Ready(position),
         "resync_request": ResyncRequest(position.round),

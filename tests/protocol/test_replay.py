@@ -140,7 +140,7 @@ def test_aggregate_log_returns_the_latest_rounds_that_fit() -> None:
     kept: list[AggregateChunk] = []
     for round_ in range(1, 200):
         chunks = [
-            AggregateChunk(round_, bucket, 0, rng.bytes(rng.integers(48)), b"\x01", rng.bytes(rng.integers(16)))
+            AggregateChunk(round_, bucket, rng.bytes(rng.integers(48)), b"\x01", rng.bytes(rng.integers(16)))
             for bucket in range(2)
         ]
         log.append(round_, chunks)

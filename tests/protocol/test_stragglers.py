@@ -92,7 +92,6 @@ def test_straggler_progress_follows_the_rounds_of_the_run() -> None:
 def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     """This holds however much of its contribution had reached the server."""
     run = SlowLink(num_parameters=1 << 13, aggregation=Aggregation.MEAN)
-    run.slow_worker.engine.builder.message_bytes = 64
     initial = run.workers[0].live.copy()
     run.run_until_straggler()
     num_interrupted = 0
@@ -267,15 +266,6 @@ def test_link_that_becomes_very_slow_delays_at_most_two_rounds(disconnects: bool
     run.run_for(60)
     assert run.slow_worker.engine.contribution_log.included > included
     assert run.member(run.slow_worker).stats.rounds_missed == missed
-
-
-def test_straggler_does_not_reduce_the_chunk_size_of_other_workers() -> None:
-    run = SlowLink(num_parameters=1 << 16)
-    run.run_until_straggler()
-    sizes = {m.peer: 1 << 14 if m.straggler_aggregator else 1 << 20 for m in run.machine.members.by_peer.values()}
-    run.machine.members.set_chunk_sizes(sizes)
-    assert run.machine.members.chunk_bytes == 1 << 20
-    assert run.member(run.slow_worker).replication.chunk_bytes == 1 << 14
 
 
 @pytest.mark.slow

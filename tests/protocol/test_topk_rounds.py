@@ -25,7 +25,6 @@ from loscar_core.errors import (
 )
 from loscar_core.methods import METHODS, apply_method_config, parse_method
 from loscar_core.methods.merge import MergeKind
-from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.inclusion_table import decode_bitmap
@@ -36,7 +35,6 @@ from loscar_core.protocol.messages import (
     Contribution,
 )
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, plan_round
-from loscar_core.protocol.topk_chunks import SparseBucket
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
@@ -56,17 +54,13 @@ def start_server(*peers: int, sizes: TransferSizes = SIZES, **config: Any) -> Sc
     )
 
 
-def contribution_messages(
-    server: ScriptedServer, delta: np.ndarray, message_bytes: int = 1 << 18
-) -> list[Contribution]:
+def contribution_messages(server: ScriptedServer, delta: np.ndarray) -> list[Contribution]:
     """Return the messages that a worker with progress `delta` sends for the open round."""
     current = server.machine.current_round
     assert current is not None
     worker = make_worker_round(current.plan, server.machine.config.seed, D, 0, server.machine.limits.sizes)
     no_buffers = np.empty(0, np.float32)
-    return list(
-        worker.contribute(delta, no_buffers, term=server.machine.terms.current, message_bytes=message_bytes).messages
-    )
+    return list(worker.contribute(delta, no_buffers, term=server.machine.terms.current).messages)
 
 
 def top_indices(delta: np.ndarray, count: int = K) -> list[int]:
@@ -131,7 +125,7 @@ def test_empty_bucket_is_sent_as_an_empty_message() -> None:
     delta = np.zeros(D, np.float32)
     delta[32:39] = 1.0
     messages = contribution_messages(server, delta)
-    assert [(m.bucket, m.total) for m in messages] == [(0, 0), (1, 0), (2, 7)]
+    assert [(m.bucket, m.count) for m in messages] == [(0, 0), (1, 0), (2, 7)]
     for message in messages[:2]:
         server.send(1, message)
     assert server.machine.current_round is not None
@@ -139,7 +133,7 @@ def test_empty_bucket_is_sent_as_an_empty_message() -> None:
     server.send(1, messages[2])
     assert server.round == 1
     aggregates = server.received(1, AggregateChunk)
-    assert [(a.bucket, a.total, decode_bitmap(a.included)) for a in aggregates] == [
+    assert [(a.bucket, a.count, decode_bitmap(a.included)) for a in aggregates] == [
         (0, 0, [0]),
         (1, 0, [0]),
         (2, 7, [0]),
@@ -190,32 +184,30 @@ DELTA = np.array([(-1) ** i * (1 + (i * 17) % D) for i in range(D)], np.float32)
 
 def first_multi_value_index(messages: list[Contribution]) -> int:
     """Return the index of the first message with at least two values."""
-    return next(i for i, m in enumerate(messages) if m.total > 1)
+    return next(i for i, m in enumerate(messages) if m.count > 1)
 
 
 BAD_CONTRIBUTIONS: dict[str, tuple[Callable[[Contribution], Contribution], type[LoscarError], str]] = {
     "another selection": (lambda m: replace(m, checksum=m.checksum ^ 1), SelectionMismatchError, "other coordinates"),
     "unknown bucket": (lambda m: replace(m, bucket=3), MalformedMessageError, "below 3, got 3"),
-    "another base": (lambda m: replace(m, base=m.base + 1), MalformedMessageError, "expected indices with base"),
-    "an offset": (lambda m: replace(m, offset=512), MalformedMessageError, "expected a chunk at offset 0, got 512"),
-    "more than K": (lambda m: replace(m, total=K + 1), MalformedMessageError, "the selection has 7 values"),
-    "more than the bucket size": (lambda m: replace(m, total=17), MalformedMessageError, "bucket"),
-    "one less": (lambda m: replace(m, total=m.total - 1), MalformedMessageError, "values"),
-    "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "no number of"),
+    "more than K": (lambda m: replace(m, count=K + 1), MalformedMessageError, "the selection has 7 values"),
+    "more than the bucket size": (lambda m: replace(m, count=17), MalformedMessageError, "bucket"),
+    "one less": (lambda m: replace(m, count=m.count - 1), MalformedMessageError, "values"),
+    "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "values take"),
     "fewer indices": (lambda m: replace(m, indices=m.indices[:-1]), MalformedMessageError, "ind"),
     "no indices": (lambda m: replace(m, indices=b""), MalformedMessageError, "0 bytes of indices"),
     "repeated indices": (
         # Coded gaps cannot be negative, so a repeated index decodes to an index out of range.
-        lambda m: replace(m, indices=encode_indices(np.arange(m.total) + 16, 1 << 10)),
+        lambda m: replace(m, indices=encode_indices(np.arange(m.count) + 16, 1 << 10)),
         MalformedMessageError,
         "",
     ),
     "NaN": (
-        lambda m: replace(m, values=np.full(m.total, np.nan, np.float32).tobytes()),
+        lambda m: replace(m, values=np.full(m.count, np.nan, np.float32).tobytes()),
         NonFiniteError,
         "not finite",
     ),
-    "huge values": (lambda m: replace(m, values=np.full(m.total, 2e30, np.float32).tobytes()), DivergedError, "beyond"),
+    "huge values": (lambda m: replace(m, values=np.full(m.count, 2e30, np.float32).tobytes()), DivergedError, "beyond"),
 }
 
 
@@ -258,10 +250,10 @@ def test_contribution_must_have_exactly_k_values() -> None:
         assert plan is not None
         other = make_worker_round(replace(plan, count=k), 0, D, 0, SIZES)
         good = contribution_messages(server, delta)
-        chunks = other.contribute(delta, np.empty(0, np.float32), message_bytes=1 << 18).messages
+        chunks = other.contribute(delta, np.empty(0, np.float32)).messages
         for message, chunk in zip(good, chunks, strict=True):
             assert server.error(1) is None
-            corrupted = replace(message, values=chunk.values, indices=chunk.indices, total=chunk.total)
+            corrupted = replace(message, values=chunk.values, indices=chunk.indices, count=chunk.count)
             server.send(1, corrupted)
             if message.bucket == last_bucket:
                 break
@@ -276,19 +268,17 @@ def test_resent_chunk_is_accepted_only_if_identical() -> None:
         server.send(1, message)
         server.send(2, message)
     assert server.error(1) is None
-    at = next(i for i, m in enumerate(good) if m.total)
-    server.send(1, replace(good[at], values=np.zeros(good[at].total, np.float32).tobytes()))
+    at = next(i for i, m in enumerate(good) if m.count)
+    server.send(1, replace(good[at], values=np.zeros(good[at].count, np.float32).tobytes()))
     assert "resent with different bytes" in str(server.error(1))
-    server.send(2, replace(good[at], total=good[at].total + 1))
-    assert "different number of values" in str(server.error(2))
+    server.send(2, replace(good[at], indices=good[at].indices + b"0"))
+    assert "resent with different bytes" in str(server.error(2))
 
 
 def test_incomplete_contribution_is_resent_after_a_reconnection() -> None:
-    server = start_server(1, 2, sizes=replace(SIZES, alignment=1))
-    good = contribution_messages(server, DELTA, message_bytes=1)
-    assert len(good) == K + sum(m.total == 0 for m in good)
-    cut = next(i for i, m in enumerate(good) if m.offset > 0)
-    for message in good[:cut]:
+    server = start_server(1, 2)
+    good = contribution_messages(server, DELTA)
+    for message in good[:-1]:
         server.send(1, message)
     hello = server.member(1).hello
     server.drop(1)
@@ -352,12 +342,10 @@ def contribute_to_first_round(run: Cluster) -> SimWorker:
 
 BAD_AGGREGATES: dict[str, Callable[[AggregateChunk], AggregateChunk]] = {
     "without coordinates": lambda a: replace(a, indices=b""),
-    "another base": lambda a: replace(a, base=a.base + 1),
-    "another total": lambda a: replace(a, total=a.total - 1),
+    "another total": lambda a: replace(a, count=a.count - 1),
     "unknown bucket": lambda a: replace(a, bucket=3),
-    "another offset": lambda a: replace(a, offset=a.offset + 1),
     "fewer values": lambda a: replace(a, values=a.values[:-4]),
-    "NaN": lambda a: replace(a, values=np.full(a.total, np.nan, np.float32).tobytes()),
+    "NaN": lambda a: replace(a, values=np.full(a.count, np.nan, np.float32).tobytes()),
 }
 
 
@@ -367,7 +355,7 @@ def test_worker_rejects_an_invalid_aggregate(case: str) -> None:
     assert first.stream is not None
     before = first.engine.replica.vector.copy()
     for message in first.stream.down:
-        if isinstance(message, AggregateChunk) and message.total > 1:
+        if isinstance(message, AggregateChunk) and message.count > 1:
             with pytest.raises((MalformedMessageError, NonFiniteError)):
                 first.engine.on_message(BAD_AGGREGATES[case](message))
             break
@@ -390,7 +378,7 @@ def test_worker_rejects_an_aggregate_that_falsely_claims_to_include_it() -> None
             # Replace the aggregate with the other worker's contribution.
             other_chunk = next(m for m in second.messages if m.bucket == message.bucket)
             first.engine.on_message(
-                replace(message, values=other_chunk.values, indices=other_chunk.indices, total=other_chunk.total)
+                replace(message, values=other_chunk.values, indices=other_chunk.indices, count=other_chunk.count)
             )
         elif message is not commit:
             first.engine.on_message(message)
@@ -430,20 +418,18 @@ def test_merge_covers_the_union_of_all_selections(kind: MergeKind) -> None:
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.integers(0, 1 << 30), st.sampled_from(list(WireDtype)), st.integers(1, D - 1), st.sampled_from([1, 64, 4096]))
-def test_contribution_record_matches_the_decoded_messages(
-    seed: int, wire_dtype: WireDtype, count: int, message_bytes: int
-) -> None:
+@given(st.integers(0, 1 << 30), st.sampled_from(list(WireDtype)), st.integers(1, D - 1))
+def test_contribution_record_matches_the_decoded_messages(seed: int, wire_dtype: WireDtype, count: int) -> None:
     rng = np.random.default_rng(seed)
     delta = rng.normal(size=D).astype(np.float32) * rng.integers(0, 2, D).astype(np.float32)
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.TOPK, count, wire_dtype)
     worker = make_worker_round(plan, 1, D, 0, SIZES)
-    record = worker.contribute(delta, np.empty(0, np.float32), message_bytes=message_bytes)
+    record = worker.contribute(delta, np.empty(0, np.float32))
     assert record.indices.tolist() == top_indices(delta, count)
     assert record.sent_all_progress == (np.count_nonzero(delta) < count)
     server = make_worker_round(plan, 1, D, 0, SIZES)
     for m in record.messages:
-        server.add_chunk(AggregateChunk(1, m.bucket, m.offset, m.values, b"", m.indices, m.base, m.total))
+        server.add_chunk(AggregateChunk(1, m.bucket, m.values, b"", m.indices, m.count))
     assert server.is_complete
     assert server.indexer.tolist() == top_indices(delta, count)  # type: ignore[union-attr]
     assert server.aggregate.decode().tobytes() == record.sent.tobytes()
@@ -539,27 +525,6 @@ def test_checkpoint_with_an_inconsistent_contribution_is_rejected(
         decode_worker_state(encode_worker_state(export_worker(first.engine)), SIZES)
 
 
-def test_sparse_bucket_copies_values_out_of_a_large_message() -> None:
-    bucket = Bucket(0, 0, 16, alignment=2)
-    padded = bytearray(1 << 16)
-    values = np.array([1.0, 2.0], "<f4")
-    padded[100:108] = values.tobytes()
-    sparse = SparseBucket(bucket, WireDtype.FLOAT32, 4)
-    for offset in (0, 2):
-        indices = encode_indices(np.array([0, 1]), 16 - offset)
-        sparse.add(AggregateChunk(1, 0, offset, memoryview(bytes(padded))[100:108], b"", indices, sparse._next_base, 4))
-    assert all(chunk.base is None for chunk in sparse._values), "a view would keep the entire message alive"
-    assert sparse.concatenate()[1].tolist() == [1.0, 2.0, 1.0, 2.0]
-
-
-def test_sparse_bucket_rejects_an_unaligned_chunk() -> None:
-    sparse = SparseBucket(Bucket(0, 0, 16, alignment=2), WireDtype.FLOAT32, 3)
-    one = np.ones(1, np.float32).tobytes()
-    with pytest.raises(MalformedMessageError, match="a chunk has 1 values, but 3 are missing"):
-        sparse.add(AggregateChunk(1, 0, 0, one, b"", encode_indices(np.array([0]), 16), 0, 3))
-    assert sparse.filled == 0
-
-
 @pytest.mark.parametrize("wire_dtype", WireDtype)
 def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> None:
     """The progress spans twelve orders of magnitude. The worker reports completion once the rest is negligible."""
@@ -568,7 +533,7 @@ def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> Non
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.TOPK, K, wire_dtype)
     for _ in range({WireDtype.INT1: 600, WireDtype.INT2: 200}.get(wire_dtype, 60)):
         no_buffers = np.empty(0, np.float32)
-        record = make_worker_round(plan, 1, D, 0, SIZES).contribute(unsent.copy(), no_buffers, message_bytes=1 << 18)
+        record = make_worker_round(plan, 1, D, 0, SIZES).contribute(unsent.copy(), no_buffers)
         if record.sent_all_progress:
             break
         unsent[record.indexer] -= record.sent

@@ -16,7 +16,7 @@ import os
 import socket
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,7 +28,7 @@ from loscar_cli.launch.processes import ChildProcesses
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import encode
 from loscar_core.errors import ConfigError, WorkerFailedError
-from loscar_core.protocol.buckets import chunk_ranges, make_buckets
+from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.model_layout import Layout, TensorSpec
@@ -64,16 +64,6 @@ def check_private_address(server: str) -> None:
         raise ConfigError(
             f"server {server} is {public[0]}, a public address: load tests are limited to private networks"
         )
-
-
-def message_sizes(selected: int, message_bytes: int) -> Iterator[tuple[int, int, int]]:
-    """Yield (bucket index, offset, number of values) for each message that uploads `selected` float32 values.
-
-    A bucket is a range of the round's values that the server averages as a unit.
-    """
-    for bucket in make_buckets(selected):
-        for offset, length in chunk_ranges(bucket, message_bytes // 4):
-            yield bucket.index, offset, length
 
 
 class SyntheticWorker:
@@ -140,10 +130,9 @@ class SyntheticWorker:
             self._test.contributions += 1
             # The engine omits values that are all zero, so build full-size messages as a real model would send.
             dtype = opened.plan.wire_dtype
-            chunks = message_sizes(opened.size, self._engine.builder.message_bytes)
             self._connection.send(
-                replace(messages[0], bucket=bucket, offset=offset, values=encode(self._test.zeros[:length], dtype))
-                for bucket, offset, length in chunks
+                replace(messages[0], bucket=bucket.index, values=encode(self._test.zeros[: bucket.size], dtype))
+                for bucket in make_buckets(opened.size)
             )
 
 

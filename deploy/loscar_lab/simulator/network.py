@@ -21,6 +21,7 @@ from loscar_lab.simulator.cpu import CpuCosts, Processor
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
+from loscar_proto.rpc.outbox import LARGE_MESSAGE_BYTES
 
 FRAME_BYTES = 14
 """Bytes that HTTP/2 and gRPC add to each message."""
@@ -82,8 +83,8 @@ class SimulatedNetwork:
             return
         encode_s = aggregate_s = 0.0
         open_round = worker.session.engine.open_round
-        # The whole contribution is charged to its first message, and a bucket to the bucket's first message.
-        if isinstance(message, Contribution) and message.offset == 0 and open_round is not None:
+        # The whole contribution is charged to its first bucket.
+        if isinstance(message, Contribution) and open_round is not None:
             if message.bucket == 0:
                 encode_s = self._half_round_s(worker)
             bucket = open_round.buckets[message.bucket]
@@ -142,7 +143,12 @@ class SimulatedNetwork:
     def _upload(self, worker: SimulatedWorker, peer: int, message: WorkerMessage, aggregate_s: float) -> None:
         if worker.peer != peer:
             return
-        arrival_s = worker.uplink.send(self._events.now, self._wire_size(message, encode_worker_message(message)))
+        encoded = encode_worker_message(message)
+        size, num_fragments = self._wire_size(message, encoded), max(1, len(encoded) // LARGE_MESSAGE_BYTES)
+        for _ in range(num_fragments - 1):  # Each fragment renews the lease, which a whole message might outlast.
+            arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
+            self._events.call_at(arrival_s, partial(self._server.on_transfer, peer, arrival_s))
+        arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
         deliver = partial(self._deliver_to_server, peer, message)
         self._events.call_at(arrival_s, partial(self._server_processor.submit, aggregate_s, deliver))
 

@@ -18,19 +18,15 @@ import numpy as np
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import (
     QUANTIZATION_BLOCK_SIZE,
-    Payload,
     WireDtype,
-    block_norms,
-    decode,
     encode,
     encode_and_subtract,
     payload_norms,
     validate_payload,
-    value_count,
 )
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError, RoundMismatchError, SelectionMismatchError
-from loscar_core.protocol.buckets import Bucket, chunk_ranges
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.inclusion_table import encode_bitmap
 from loscar_core.protocol.messages import AggregateChunk, Contribution
@@ -59,129 +55,48 @@ MAX_STEP_COUNT_RISE = 1 << 24
 
 
 @dataclass(slots=True)
-class _PartialUpload:
-    """One contribution to a bucket, while its chunks are arriving.
-
-    Attributes:
-        filled: Number of values that have arrived.
-        crc: CRC of their payloads.
-        values: Array of the bucket's size for the decoded values, or None if the chunks are kept encoded.
-        encoded: The encoded chunks.
-        norms: `block_norms` of each encoded chunk.
-    """
-
-    encoded: EncodedVector
-    filled: int = 0
-    crc: int = 0
-    values: Floats | None = None
-    norms: list[Floats] = field(default_factory=list)
-
-
-@dataclass(slots=True)
 class BucketSum:
     """The contributions to one bucket, by slot. The bucket is open until they have been aggregated.
 
     Attributes:
         wire_dtype: Wire dtype of its values; always float32 for a bucket of buffers.
-        incoming: Contributions whose chunks are still arriving.
-        updates: Complete contributions. In a bucket of buffers, NaN marks an unchanged value.
-        received: CRC of each complete contribution, or `ALL_ZERO_BUCKET_CRC`.
-        norms: `block_norms` of each complete contribution that has parameter values.
+        updates: The contributions. In a bucket of buffers, NaN marks an unchanged value.
+        received: CRC of each contribution, or `ALL_ZERO_BUCKET_CRC`.
+        norms: `block_norms` of each contribution that has parameter values.
         weights: Weights of the contributions; None while the bucket is open.
         agreements: The mean cosine between the contributions, once the aggregation has computed it.
-        aggregate_chunks: The encoded aggregate; None while the bucket is open.
+        result: The encoded aggregate; None while the bucket is open.
     """
 
     bucket: Bucket
     wire_dtype: WireDtype
-    incoming: dict[int, _PartialUpload] = field(default_factory=dict)
     updates: dict[int, EncodedVector] = field(default_factory=dict)
     received: dict[int, int] = field(default_factory=dict)
     norms: dict[int, Floats] = field(default_factory=dict)
     weights: BucketWeights | None = None
     agreements: list[float] = field(default_factory=list)
-    aggregate_chunks: list[AggregateChunk] | None = None
+    result: AggregateChunk | None = None
 
     @property
     def included(self) -> list[int]:
         """The slots whose contributions the aggregate includes, in ascending order."""
         return sorted(self.received.keys() - (self.weights.deferred_slots if self.weights else ()))
 
-    def _empty_vector(self) -> EncodedVector:
-        return EncodedVector(self.wire_dtype, self.bucket.size)
-
-    def add_chunk(self, slot: int, message: Contribution) -> bool:
-        """Append the next chunk of a worker's update for this bucket, and return whether the update is now complete."""
-        bucket, upload = self.bucket, self.incoming.get(slot) or _PartialUpload(self._empty_vector())
-        if message.offset != upload.filled:
-            raise MalformedMessageError(
-                f"bucket {bucket.index}: expected a chunk at offset {upload.filled}, got {message.offset}"
-            )
-        if not message.values and upload.filled == 0:
-            self.received[slot] = ALL_ZERO_BUCKET_CRC
-            self.updates[slot] = upload.encoded
-            return True
-        count = _count_values(message.values, self.wire_dtype, bucket.size - upload.filled)
-        is_last = upload.filled + count == bucket.size
-        # The norms of whole blocks are known per chunk. Other chunks are decoded, which also bounds the list of chunks.
-        if not bucket.is_buffer and upload.values is None and (is_last or count % QUANTIZATION_BLOCK_SIZE == 0):
-            validate_payload(message.values, self.wire_dtype, count, MAX_MAGNITUDE)
-            upload.norms.append(payload_norms(message.values, self.wire_dtype, count))
-            upload.encoded.insert(upload.filled, count, message.values)
-        else:
-            self._decode_chunk(upload, message.values, count)
-        upload.filled += count
-        upload.crc = crc32(message.values, upload.crc)
-        if not is_last:
-            self.incoming[slot] = upload
-            return False
-        self.incoming.pop(slot, None)
-        if upload.values is None:
-            self.received[slot] = upload.crc
-            self.updates[slot] = upload.encoded
-            self.norms[slot] = np.concatenate(upload.norms)
-        else:
-            self.store(slot, upload.crc, upload.values)
-        return True
-
-    def _decode_chunk(self, upload: _PartialUpload, payload: Payload, count: int) -> None:
-        """Validate a chunk of `count` values, and append it to `upload.values`, after any encoded chunks."""
-        if self.bucket.is_buffer:
-            values = from_bytes(payload)
-            validate_buffer_changes(values)
-        else:
-            values = decode(payload, self.wire_dtype, count, MAX_MAGNITUDE)
-        if upload.values is None:
-            upload.values = upload.encoded.decode()
-        upload.values[upload.filled : upload.filled + count] = values
-
-    def store(self, slot: int, crc: int, values: Floats) -> None:
-        self.received[slot] = crc
-        self.updates[slot] = EncodedVector.from_float32(values)
-        if not self.bucket.is_buffer:
-            self.norms[slot] = block_norms(values, self.wire_dtype)
-
-    def check_resent_chunk(self, slot: int, message: Contribution) -> None:
-        """Check that an update which a worker sends a second time has the same bytes as the first time.
-
-        The CRCs are compared after the last chunk, and a difference raises `MalformedMessageError`.
-        """
-        if self.received[slot] == ALL_ZERO_BUCKET_CRC or not message.values:
-            if message.values or message.offset or self.received[slot] != ALL_ZERO_BUCKET_CRC:
-                raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
-            return
-        resent = self.incoming.get(slot)
-        if resent is None or message.offset == 0:
-            resent = self.incoming[slot] = _PartialUpload(self._empty_vector())
-        resent.filled += _count_values(message.values, self.wire_dtype, self.bucket.size - message.offset)
-        resent.crc = crc32(message.values, resent.crc)
-        if resent.filled >= self.bucket.size:
-            del self.incoming[slot]
-            if resent.crc != self.received[slot]:
-                raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
+    def add(self, slot: int, message: Contribution) -> None:
+        """Validate and store a worker's update that has a value for every position, or no values if nothing changed."""
+        size, payload = self.bucket.size, message.values
+        update = EncodedVector(self.wire_dtype, size)
+        if payload and self.bucket.is_buffer:
+            validate_buffer_changes(from_bytes(payload, size))
+        elif payload:
+            validate_payload(payload, self.wire_dtype, size, MAX_MAGNITUDE)
+            self.norms[slot] = payload_norms(payload, self.wire_dtype, size)
+        if payload:
+            update.insert(0, size, payload)
+        self.updates[slot] = update
 
     def update_rms_by_worker_slot(self) -> dict[int, float]:
-        """Return the root mean square of each complete contribution; 0 if it has no parameter values."""
+        """Return the root mean square of each contribution; 0 if it has no parameter values."""
         squares = {slot: np.square(norms, dtype=np.float64).sum() for slot, norms in self.norms.items()}
         return {slot: math.sqrt(squares.get(slot, 0.0) / self.bucket.size) for slot in sorted(self.received)}
 
@@ -198,17 +113,16 @@ class BucketSum:
         return progress
 
     def aggregate(self, out: Floats) -> None:
-        """Combine the complete contributions in slot order, and write the result into `out`."""
+        """Combine the contributions in slot order, and write the result into `out`."""
         assert self.weights is not None
         slots = self.included
         updates = [self.updates[slot] for slot in slots]
         norms = [self.norms.get(slot) for slot in slots]
         aggregate(self.weights, updates, self.bucket.size, norms, out, self.agreements.append)
 
-    def close(self, aggregate_chunks: list[AggregateChunk]) -> None:
+    def close(self, result: AggregateChunk) -> None:
         """Store the encoded aggregate, and free the contributions."""
-        self.aggregate_chunks = aggregate_chunks
-        self.incoming.clear()
+        self.result = result
         self.updates.clear()
         self.norms.clear()
 
@@ -247,7 +161,7 @@ class RoundAccumulator:
     Attributes:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
             than the selection, and is None until it is needed.
-        reopened: Whether the round was restarted with other members, which may be in the middle of an upload.
+        reopened: Whether the round was restarted with other members.
     """
 
     def __init__(
@@ -303,7 +217,7 @@ class RoundAccumulator:
     @property
     def is_empty(self) -> bool:
         """Whether no worker has sent anything for this round and nothing has been averaged."""
-        return all(state.aggregate_chunks is None and not state.received and not state.incoming for state in self._sums)
+        return all(state.result is None and not state.received for state in self._sums)
 
     @property
     def num_incomplete(self) -> int:
@@ -322,7 +236,7 @@ class RoundAccumulator:
         return set.intersection(*(set(state.received) for state in self._sums))
 
     def unaggregated_buckets(self) -> list[int]:
-        return [index for index, state in enumerate(self._sums) if state.aggregate_chunks is None]
+        return [index for index, state in enumerate(self._sums) if state.result is None]
 
     def has_received_bucket(self, slot: int, bucket: int) -> bool:
         return slot in self._sums[bucket].received
@@ -351,24 +265,17 @@ class RoundAccumulator:
 
     def aggregated_chunks(self) -> list[AggregateChunk]:
         """Return the messages with all averages that this round has produced so far, for a worker that missed them."""
-        return [chunk for state in self._sums for chunk in state.aggregate_chunks or ()]
-
-    def drop_partial_contribution(self, slot: int) -> None:
-        for state in self._sums:
-            state.incoming.pop(slot, None)
+        return [state.result for state in self._sums if state.result is not None]
 
     def add(self, slot: int, message: Contribution) -> bool:
-        """Add one chunk of the contribution of `slot` to its bucket.
+        """Add one bucket of the contribution of `slot`, and return whether it was still missing.
 
-        Resent chunks are only checked, and chunks for an already averaged bucket are ignored. An error changes nothing.
-
-        Returns:
-            Whether this chunk completed the member's contribution to its bucket.
+        A resent bucket is only checked, and one that was already averaged is ignored. An error changes nothing.
 
         Raises:
-            RoundMismatchError: If the chunk belongs to another round.
+            RoundMismatchError: If the message belongs to another round.
             SelectionMismatchError: If the worker selected other coordinates than the server.
-            MalformedMessageError: If the chunk's bucket, offset or size is invalid, or it was resent with other bytes.
+            MalformedMessageError: If the message's bucket or size is invalid, or it was resent with other bytes.
             DivergedError: If a value is too large or not finite.
         """
         if message.round != self.plan.round:
@@ -378,47 +285,37 @@ class RoundAccumulator:
         if not 0 <= message.bucket < len(self.buckets):
             raise MalformedMessageError(f"bucket index must be below {len(self.buckets)}, got {message.bucket}")
         state = self._sums[message.bucket]
-        if message.bucket == 0 and message.offset == 0 and slot not in state.received:
+        if message.update_steps:
+            self._stepped_slots.add(slot)
+        crc = crc32(message.values, crc32(message.indices)) if message.values else ALL_ZERO_BUCKET_CRC
+        if state.received.get(slot, crc) != crc:
+            raise MalformedMessageError(f"bucket {message.bucket} was resent with different bytes")
+        if slot in state.received or state.result is not None:
+            return False  # If the bucket was closed without this member, it sends the progress in a later round.
+        self._store(state, slot, message)
+        state.received[slot] = crc
+        if message.bucket == 0:
             # The count never falls, so a claim must be backed by steps. The factor lets a count that lags catch up.
             max_rise = min(2 * message.update_steps, MAX_STEP_COUNT_RISE)
             self._run_steps[slot] = min(message.run_steps, self._replica.steps + max_rise)
-        if message.update_steps:
-            self._stepped_slots.add(slot)
-        if state.bucket.is_buffer:
-            return self._add_dense_chunk(state, slot, message)
-        return self._add_parameter_chunk(state, slot, message)
+        return True
 
-    def _add_parameter_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
-        """Add a chunk of a worker's parameter update. Top-k rounds override this, because their chunks have indices."""
-        return self._add_dense_chunk(state, slot, message)
-
-    def _add_dense_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
-        """Add a chunk without coordinate indices, and return whether the worker's update in `state` is now complete."""
+    def _store(self, state: BucketSum, slot: int, message: Contribution) -> None:
+        """Validate and store the values of a message. Top-k rounds override this, because theirs have indices."""
         if message.indices:
-            raise SelectionMismatchError(f"round {self.plan.round}: a chunk has indices, but the seed determines them")
-        if slot in state.received:
-            state.check_resent_chunk(slot, message)
-            return False
-        if state.aggregate_chunks is not None:
-            return False  # The bucket was closed without this member, which will send the progress in a later round.
-        if self.reopened and slot not in state.incoming and message.offset > 0:
-            return False  # The first chunks were dropped when the round was reopened. The worker resends the bucket.
-        return state.add_chunk(slot, message)
+            raise SelectionMismatchError(f"round {self.plan.round}: a bucket has indices, but the seed determines them")
+        state.add(slot, message)
 
-    def aggregate_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
-        """Close a bucket, and return its encoded aggregate.
-
-        Args:
-            message_bytes: Approximate size of each returned chunk. The chunks are encoded once for all members.
-        """
+    def aggregate_bucket(self, index: int) -> AggregateChunk:
+        """Close a bucket, and return its aggregate, which is encoded once for all members."""
         state = self._sums[index]
         state.weights = self._weight_fn(state.bucket, state.update_rms_by_worker_slot())
         included = encode_bitmap(state.included, max(self.slots, default=0) + 1)
         close = self._close_buffers if state.bucket.is_buffer else self._close_parameters
-        chunks = close(state, message_bytes, included)
-        state.close(chunks)
+        result = close(state, AggregateChunk(self.plan.round, index, b"", included))
+        state.close(result)
         self._num_open -= 1
-        return chunks
+        return result
 
     def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
         """Apply the round atomically to the server's replica and to its residual.
@@ -445,11 +342,9 @@ class RoundAccumulator:
         size = indexer_size(self.indexer)
         values = self._replica.gather(self.indexer)
         for bucket in self.parameter_buckets:
-            chunks = self._sums[bucket.index].aggregate_chunks
-            assert chunks is not None
-            targets = np.split(values[bucket.start : bucket.stop], [chunk.offset for chunk in chunks[1:]])
-            for chunk, target in zip(chunks, targets, strict=True):
-                self.plan.wire_dtype.codec.decode_add(chunk.values, target, 1.0)
+            result = self._sums[bucket.index].result
+            assert result is not None
+            self.plan.wire_dtype.codec.decode_add(result.values, values[bucket.start : bucket.stop], 1.0)
         if self.residual is not None and self.residual_storage is not None:
             self.residual[self.indexer] = self.residual_storage[:size]
         return values
@@ -478,46 +373,33 @@ class RoundAccumulator:
         if any(rare_rows):
             state.weights = replace(state.weights, rare_rows=rare_rows)
 
-    def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        """Close a bucket of parameters, and return the result as messages, quantized with error feedback.
+    def _close_parameters(self, state: BucketSum, empty: AggregateChunk) -> AggregateChunk:
+        """Close a bucket of parameters, and return the message `empty` with the result, quantized with error feedback.
 
         The update is computed in `residual_storage`, where encoding leaves its quantization error until the commit.
         """
         bucket, wire_dtype = state.bucket, state.wire_dtype
         positions = slice(bucket.start, bucket.stop)
         self._mark_rare_rows(state)
-        quantize: Callable[[Floats, WireDtype], Payload]
         if self.residual is None:
-            update, quantize = np.empty(bucket.size, np.float32), encode
+            update = np.empty(bucket.size, np.float32)
             self._aggregate(state, update)
-        else:
-            if self.residual_storage is None or self.residual_storage.size != self.plan.count:
-                self.residual_storage = np.empty(self.plan.count, np.float32)
-            update, quantize = self.residual_storage[positions], encode_and_subtract
-            self._aggregate(state, update)
-            update += self.residual[slice_indexer(self.indexer, positions)]
-        return [
-            self._make_chunk(bucket, offset, quantize(update[offset : offset + length], wire_dtype), included)
-            for offset, length in chunk_ranges(bucket, int(message_bytes / wire_dtype.itemsize))
-        ]
+            return replace(empty, values=encode(update, wire_dtype))
+        if self.residual_storage is None or self.residual_storage.size != self.plan.count:
+            self.residual_storage = np.empty(self.plan.count, np.float32)
+        update = self.residual_storage[positions]
+        self._aggregate(state, update)
+        update += self.residual[slice_indexer(self.indexer, positions)]
+        return replace(empty, values=encode_and_subtract(update, wire_dtype))
 
-    def _make_chunk(self, bucket: Bucket, offset: int, payload: Payload, included: bytes) -> AggregateChunk:
-        return AggregateChunk(self.plan.round, bucket.index, offset, payload, included if offset == 0 else b"")
-
-    def _close_buffers(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        """Close a bucket of buffers, and return the messages with its new values.
-
-        A bucket that no worker has changed becomes a single message without values.
-        """
+    def _close_buffers(self, state: BucketSum, empty: AggregateChunk) -> AggregateChunk:
+        """Close a bucket of buffers, and return the message `empty` with its new values if any have changed."""
         bucket = state.bucket
         new_values = self._average_buffers(state, self._replica.buffers[bucket.start : bucket.stop])
         if new_values is None:
-            return [self._make_chunk(bucket, 0, b"", included)]
+            return empty
         self._buffer_update.set_bucket(bucket, new_values, self._replica.buffers)
-        return [
-            self._make_chunk(bucket, offset, to_bytes(new_values[offset : offset + length]), included)
-            for offset, length in chunk_ranges(bucket, message_bytes // 4)
-        ]
+        return replace(empty, values=to_bytes(new_values))
 
     def _average_buffers(self, state: BucketSum, current: Floats, /) -> Floats | None:
         """Return the average of a bucket of buffers, or None if no worker has changed `current`."""
@@ -528,11 +410,3 @@ class RoundAccumulator:
             return None
         changes = [state.updates[slot].decode() for slot in changed]
         return average_buffers(changes, [weights[slot] for slot in changed], sum(weights.values()), current)
-
-
-def _count_values(payload: Payload, wire_dtype: WireDtype, max_count: int) -> int:
-    """Return the number of values in a payload, or raise MalformedMessageError unless it is in [1, max_count]."""
-    count = value_count(wire_dtype, len(payload), max_count)
-    if not 0 < count <= max_count:
-        raise MalformedMessageError(f"a chunk must have 1 to {max_count} values, got {count}")
-    return count

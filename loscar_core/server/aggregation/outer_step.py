@@ -133,7 +133,7 @@ class OuterStep:
             num_rows = ceil_div(span.first_column + values.size, width)
             is_narrow = width <= MAX_BLOCK_ROWS and width < num_rows
             num_blocks = 1 if is_narrow else max(1, round(num_rows / BLOCK_ROWS))
-            # Zeros complete the last block and the rows that the bucket cuts.
+            # Zeros complete the last block and the rows that the bucket splits.
             blocks = np.zeros((num_blocks, ceil_div(num_rows, num_blocks), width), np.float32)
             filled = blocks.reshape(-1)[span.first_column :][: values.size]
             filled[:] = values
@@ -151,7 +151,7 @@ def row_width(shape: Sequence[int]) -> int:
 
 
 class MatrixIndex:
-    """Finds the weight matrices within a range of coordinates of `layout`, whose first and last tensor may be cut."""
+    """Finds the weight matrices in a range of coordinates of `layout`, whose first and last tensor may be partial."""
 
     def __init__(self, layout: Layout) -> None:
         self._matrices: list[MatrixSpan] = []

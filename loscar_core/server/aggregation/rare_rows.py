@@ -41,7 +41,7 @@ MIN_DECAYING_ROW = 8
 
 
 class RowIndex:
-    """Finds the rows of the tensors of `layout`, whose first and last tensor may be cut. A vector is one row."""
+    """Finds the rows of the tensors of `layout`, whose first and last tensor may be partial. A vector is one row."""
 
     def __init__(self, layout: Layout) -> None:
         self._offsets = list(tensor_offsets(layout.parameters))

@@ -19,7 +19,6 @@ from loscar_core.backports import StrEnum
 from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Heartbeat, Hello, PartialSnapshot, WorkerReport
-from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.autotune import WorkerSpeedEstimator
@@ -129,7 +128,6 @@ class ReplicationProgress:
         transfer: The snapshot in progress. It is set exactly in the state `SENDING_SNAPSHOT`.
         sent_round: Last round whose commit was queued for the member; 0 if it needs a full snapshot.
         partial_snapshot: What the member holds of an interrupted catch-up.
-        chunk_bytes: Largest message size that suits the member's link.
         backlog_rounds: Number of rounds committed since the outbox was last empty.
         backlog_bytes: Size of the aggregates of those rounds.
         resync_sent: Whether a resync request was served since the outbox was last empty.
@@ -142,7 +140,6 @@ class ReplicationProgress:
     transfer: SnapshotTransfer | None = None
     sent_round: int = 0
     partial_snapshot: PartialSnapshot | None = None
-    chunk_bytes: int = TransferSizes().message_bytes
     backlog_rounds: int = 0
     backlog_bytes: int = 0
     resync_sent: bool = False

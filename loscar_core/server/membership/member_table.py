@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import count
 
@@ -199,7 +198,6 @@ class MemberTable:
 
     Attributes:
         by_peer: The members by stream ID.
-        chunk_bytes: Size of the aggregate messages that are broadcast to the members.
         join_wait_start_s: Server time of the latest join, or at which the server got the global model, if later.
         first_loss_s: Server time at which a worker was first absent after all expected workers had joined, or None.
     """
@@ -209,7 +207,6 @@ class MemberTable:
         self.by_peer: dict[int, Member] = {}
         self.slots = WorkerSlotTable()
         self.departures = DepartureLog(now)
-        self.chunk_bytes = limits.sizes.message_bytes
         self.join_wait_start_s = now
         self.first_loss_s: float | None = None
         self.names = NameRegistry()
@@ -241,13 +238,6 @@ class MemberTable:
     def streaming_peers(self) -> tuple[int, ...]:
         """Return the IDs of the streams that receive the aggregates and commits of the synchronous rounds."""
         return tuple(peer for peer, m in self.by_peer.items() if m.is_streaming and m.straggler_aggregator is None)
-
-    def set_chunk_sizes(self, sizes: Mapping[int, int]) -> None:
-        """Set each member's message size from `sizes` (bytes by stream ID). Broadcasts use the smallest size."""
-        default = self._limits.sizes.message_bytes
-        for peer, member in self.by_peer.items():
-            member.replication.chunk_bytes = sizes.get(peer, default)
-        self.chunk_bytes = min((sizes.get(peer, default) for peer in self.streaming_peers()), default=default)
 
     # Joining and leaving
 

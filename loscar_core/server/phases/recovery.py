@@ -140,7 +140,7 @@ class Recovery(PhaseHandler):
     def _donor_return_deadline_s(self) -> float:
         """Server time until which only the donor of an interrupted upload is asked.
 
-        Otherwise two workers with different models, whose streams are both cut, would take turns and never finish.
+        Otherwise two workers with different models, which both keep reconnecting, would take turns and never finish.
         """
         return -math.inf if self._interrupted is None else self._interrupted.advanced_s + self.limits.worker_timeout_s
 

@@ -371,9 +371,7 @@ class Training(PhaseHandler):
         server, member = self.server, straggler.member
         accumulator = straggler.open_round
         previous_digest = straggler.replica.digest
-        messages = straggler.aggregate_received_buckets(
-            server.terms.current, self.elapsed_s(self.now), self.now, member.replication.chunk_bytes
-        )
+        messages = straggler.aggregate_received_buckets(server.terms.current, self.elapsed_s(self.now), self.now)
         for message in messages:
             server.send(member, message)
         if straggler.open_round is not accumulator:
@@ -487,7 +485,7 @@ class Training(PhaseHandler):
             if num_values >= MAX_VALUES_PER_EVENT:
                 self._has_postponed_buckets = True
                 break
-            chunks += accumulator.aggregate_bucket(bucket, self.members.chunk_bytes)
+            chunks.append(accumulator.aggregate_bucket(bucket))
             num_values += accumulator.buckets[bucket].size
         self.server.emit(*self._catch_up.broadcast_chunks(chunks))
         if accumulator.is_complete:

@@ -285,8 +285,8 @@ class CatchUpSender:
                     if any(block.start <= start and stop <= block.stop for block in stale)
                 )
             sends.append(SendToPeers(tuple(peer for peer in stale_by_peer if peer not in skipping), chunk))
-            if chunk.offset == 0:  # The worker still needs the bucket's contributors for its inclusion table.
-                sends.append(SendToPeers(skipping, replace(chunk, values=b"")))
+            # The worker still needs the bucket's contributors for its inclusion table.
+            sends.append(SendToPeers(skipping, replace(chunk, values=b"")))
         return [send for send in sends if send.peers]
 
     def on_commit(self, accumulator: RoundAccumulator) -> None:

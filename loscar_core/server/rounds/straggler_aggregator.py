@@ -182,9 +182,7 @@ class StragglerAggregator(Aggregator):
         """Return the messages of the open round. The end is not announced until the synchronous rounds have ended."""
         return [] if self.ended and not self._sync.ended else super().messages_announcing_open_round(elapsed_s)
 
-    def aggregate_received_buckets(
-        self, term: int, elapsed_s: float, now: float, message_bytes: int
-    ) -> list[ServerMessage]:
+    def aggregate_received_buckets(self, term: int, elapsed_s: float, now: float) -> list[ServerMessage]:
         """Close the buckets that the straggler has completed, and return the replies.
 
         After the last bucket, add the update to the server's error-feedback residual, commit the worker's round and
@@ -197,9 +195,7 @@ class StragglerAggregator(Aggregator):
         received = [
             bucket for bucket in accumulator.unaggregated_buckets() if accumulator.has_received_bucket(slot, bucket)
         ]
-        messages: list[ServerMessage] = [
-            chunk for bucket in received for chunk in accumulator.aggregate_bucket(bucket, message_bytes)
-        ]
+        messages: list[ServerMessage] = [accumulator.aggregate_bucket(bucket) for bucket in received]
         if not accumulator.is_complete:
             return messages
         round_ = accumulator.plan.round

@@ -234,7 +234,7 @@ class SyncAggregator(Aggregator):
         )
 
     def add_contribution(self, member: Member, message: Contribution, now: float) -> bool:
-        """Add a chunk of a worker's update to its open round, and return whether it completed a bucket.
+        """Add a bucket of a worker's update to its open round, and return whether the round still needed it.
 
         Raises:
             RoundMismatchError, SelectionMismatchError, MalformedMessageError, NonFiniteError: If the message is
@@ -248,7 +248,7 @@ class SyncAggregator(Aggregator):
             raise RoundMismatchError(f"contribution to round {message.round} while none is open")
         if not self._is_participant(member):
             return False
-        if message.bucket == 0 and message.offset == 0:
+        if message.bucket == 0:
             member.stats.local_steps = message.local_steps
             member.stats.overlap_steps = message.overlap_steps
             if message.samples_per_step and not self.config.split_work:
@@ -289,7 +289,6 @@ class SyncAggregator(Aggregator):
         """Expect a departed worker back unless it has left permanently."""
         accumulator = self.aggregator_for(member).open_round
         if accumulator is not None and self._is_participant(member):
-            accumulator.drop_partial_contribution(member.slot)
             round_ = self.replica.position.round if member.straggler_aggregator else accumulator.plan.round
             self.disconnected.add(member.worker_id, member.name, round_, now)
         if permanently:

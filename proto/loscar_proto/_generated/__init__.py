@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "6b56799a5b352f00036c0a4766ce438cdaa8ba4e3cb68a2bdf557fc8d4372b17"
+SHA256 = "9e9456861ff71d79cfc8f9412eee91151a2aa4e58f472c5b3449399ad8e8aecd"

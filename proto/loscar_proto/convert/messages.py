@@ -45,14 +45,12 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 term=message.term,
                 round=message.round,
                 bucket=message.bucket,
-                offset=message.offset,
                 values=bytes(message.values),
                 checksum=message.checksum,
                 local_steps=message.local_steps,
                 overlap_steps=message.overlap_steps,
                 indices=message.indices,
-                base=message.base,
-                total=message.total,
+                count=message.count,
                 total_steps=message.total_steps,
                 update_steps=message.update_steps,
                 samples_per_step=message.samples_per_step,
@@ -84,14 +82,12 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.term,
         message.round,
         message.bucket,
-        message.offset,
         message.values,
         message.checksum,
         message.local_steps,
         message.overlap_steps,
         message.indices,
-        message.base,
-        message.total,
+        message.count,
         message.total_steps,
         check_at_most(message.update_steps, "number of steps in an update"),
         check_at_most(message.samples_per_step, "number of samples per step"),
@@ -121,12 +117,10 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
             chunk = pb.AggregateChunk(
                 round=message.round,
                 bucket=message.bucket,
-                offset=message.offset,
                 values=bytes(message.values),
                 included=message.included,
                 indices=message.indices,
-                base=message.base,
-                total=message.total,
+                count=message.count,
             )
             return pb.ServerMessage(aggregate_chunk=chunk).SerializeToString()
         case m.SnapshotChunk():
@@ -177,12 +171,10 @@ def _aggregate_chunk_from_pb(message: pb.AggregateChunk) -> m.AggregateChunk:
     return m.AggregateChunk(
         message.round,
         message.bucket,
-        message.offset,
         message.values,
         message.included,
         message.indices,
-        message.base,
-        message.total,
+        message.count,
     )
 
 

@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import WireDtype, block_norms, decode, encode
+from loscar_core.compression.dtypes import block_norms, decode, encode
 from loscar_core.compression.encoded_vector import EncodedVector
-from loscar_core.protocol.buckets import Bucket, chunk_ranges
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -265,20 +265,12 @@ class Accountant:
             norms = None if plan.is_top_k else [block_norms(update, plan.wire_dtype) for update in updates]
             vectors = [EncodedVector.from_float32(update) for update in updates]
             mean = aggregate(committed.weights[index], vectors, indices.size, norms) + content.residual[indices]
-            decoded = self._rounded(mean, bucket, plan.wire_dtype)
+            decoded = decode(encode(mean, plan.wire_dtype), plan.wire_dtype, mean.size)
             content.vector[indices] += decoded
             content.residual[indices] = mean - decoded
             content.move_to_model(indices)
             changed.append(indices)
         return np.concatenate(changed)
-
-    def _rounded(self, mean: Floats, bucket: Bucket, dtype: WireDtype) -> Floats:
-        """Return the mean of a bucket after a round trip through the codec, which encodes each chunk separately."""
-        decoded, full_bucket = np.empty_like(mean), Bucket(bucket.index, 0, mean.size, alignment=bucket.alignment)
-        for offset, length in chunk_ranges(full_bucket, int(self._sizes.message_bytes / dtype.itemsize)):
-            chunk = slice(offset, offset + length)
-            decoded[chunk] = decode(encode(mean[chunk], dtype), dtype, length)
-        return decoded
 
 
 def _bucket_values(contribution: SentContribution, bucket: Bucket) -> tuple[Indices | None, Floats]:

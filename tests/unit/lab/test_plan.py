@@ -20,12 +20,11 @@ from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import WireDtype, encode
-from loscar_core.protocol.buckets import chunk_ranges, make_buckets
+from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, BucketWeights
@@ -144,11 +143,7 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
     """In the worst case, all contributions wait for the contribution from the lowest slot."""
     dimension, workers, count = 2_000_000, 5, 500_000
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.SWEEP, count, wire_dtype)
-    payloads = {
-        size: encode(np.ones(size, np.float32), wire_dtype)
-        for p in make_buckets(plan.size(0, dimension))
-        for _, size in chunk_ranges(p, int(TransferSizes().message_bytes / wire_dtype.itemsize))
-    }
+    payloads = [encode(np.ones(p.size, np.float32), wire_dtype) for p in make_buckets(plan.size(0, dimension))]
     tracemalloc.start()
     try:
         replica = GlobalModelReplica.initial(np.zeros(dimension, np.float32), np.empty(0, np.float32))
@@ -161,12 +156,9 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
         accumulator = RoundAccumulator(plan, 0, replica, residual, slots, ServerLimits(), lambda *_: weights)
         for slot in reversed(range(workers)):
             for bucket in accumulator.buckets:
-                for offset, size in chunk_ranges(bucket, int(TransferSizes().message_bytes / wire_dtype.itemsize)):
-                    values = bytes(bytearray(payloads[size]))
-                    accumulator.add(slot, Contribution(1, 1, bucket.index, offset, values, accumulator.checksum))
-        aggregates = [
-            accumulator.aggregate_bucket(bucket.index, TransferSizes().message_bytes) for bucket in accumulator.buckets
-        ]
+                values = bytes(bytearray(payloads[bucket.index]))
+                accumulator.add(slot, Contribution(1, 1, bucket.index, values, accumulator.checksum))
+        aggregates = [accumulator.aggregate_bucket(bucket.index) for bucket in accumulator.buckets]
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

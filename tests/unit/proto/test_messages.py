@@ -538,8 +538,8 @@ def test_top_k_round_costs_little_more_than_values_and_indices(
 
 
 def test_batched_messages_round_trip() -> None:
-    first = m.AggregateChunk(7, 0, 0, memoryview(b"values"), b"\x03")
-    others: list[m.ServerMessage] = [m.HeartbeatReply(5), m.AggregateChunk(7, 1, 0, b"more", b"\x01")]
+    first = m.AggregateChunk(7, 0, memoryview(b"values"), b"\x03")
+    others: list[m.ServerMessage] = [m.HeartbeatReply(5), m.AggregateChunk(7, 1, b"more", b"\x01")]
     data = batch_server_messages(encode_server_message(first), [encode_server_message(other) for other in others])
     assert decode_server_messages(data) == [first, *others]
     with pytest.raises(MalformedMessageError, match="expected one message, got a batch of 3"):

@@ -76,7 +76,7 @@ from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMeta
 from loscar_proto.rpc.errors import from_rpc_error, from_status, may_hide_status, release_calls
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.http_proxy import find_proxy
-from loscar_proto.rpc.outbox import LazyMessage, Outbox
+from loscar_proto.rpc.outbox import LARGE_MESSAGE_BYTES, LazyMessage, Outbox
 from loscar_proto.rpc.stream import RESUME_HEADER, RESUME_TIMEOUT_S, Stream, parse_resume_reply
 
 T = TypeVar("T")
@@ -252,7 +252,7 @@ class Connection:
     def _send_all_reduce_chunk(self) -> None:
         """Queue the all-reduce's next chunk if the stream is idle, so that a large tensor does not delay rounds."""
         if self._all_reduce is not None and self.connected and self.queued_bytes == 0:
-            chunk = self._all_reduce.next_chunk(self.engine.builder.message_bytes)
+            chunk = self._all_reduce.next_chunk(LARGE_MESSAGE_BYTES)
             if chunk is not None:
                 self._send(chunk)
 
@@ -293,7 +293,7 @@ class Connection:
         if not self._snapshot_chunks or outbox.queued_bytes:
             return
         chunk = self._snapshot_chunks.popleft()
-        count = max(1, outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes) // 4)
+        count = max(1, outbox.rate_meter.max_message_bytes(LARGE_MESSAGE_BYTES) // 4)
         if len(chunk.values) > 4 * count:
             self._snapshot_chunks.appendleft(chunk.slice(count))
             chunk = chunk.slice(0, count)

@@ -22,7 +22,6 @@ from loscar_core.compression.dtypes import (
     encode,
     payload_size,
     require_finite,
-    value_count,
 )
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 
@@ -66,19 +65,6 @@ def test_payload_size_matches_the_encoded_length(dtype: WireDtype, itemsize: int
     for count, size in zip([0, 1, 512, 513], sizes, strict=True):
         assert payload_size(dtype, count) == size
         assert len(encode(np.ones(count, dtype=np.float32), dtype)) == size
-
-
-@pytest.mark.parametrize("dtype", list(WireDtype))
-def test_value_count_is_the_inverse_of_payload_size(dtype: WireDtype) -> None:
-    """If more values follow and several counts have the same payload size, `value_count` returns the largest."""
-    sizes = {payload_size(dtype, count): count for count in range(1201)}
-    for size in range(-4, payload_size(dtype, 1200) + 1):
-        if size in sizes:
-            assert value_count(dtype, size, 5000) == sizes[size]
-        else:
-            with pytest.raises(MalformedMessageError, match="no number"):
-                value_count(dtype, size, 5000)
-    assert all(value_count(dtype, payload_size(dtype, count), count) == count for count in range(1200))
 
 
 def test_payload_size_rejects_a_negative_count() -> None:

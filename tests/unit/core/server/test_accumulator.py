@@ -30,27 +30,23 @@ def make_round(
     return RoundAccumulator(plan, 0, replica, residual, SLOTS, ServerLimits(), lambda *_: WEIGHTS), replica, residual
 
 
-def upload(accumulator: RoundAccumulator, slot: int, values: Floats, cuts: tuple[int, ...] = ()) -> Floats:
-    """Send `values` in chunks that end at `cuts`, and return the values that the chunks decode to."""
-    wire_dtype, sent = accumulator.plan.wire_dtype, []
-    for start, stop in zip((0, *cuts), (*cuts, SIZE), strict=True):
-        payload = encode(values[start:stop], wire_dtype)
-        assert accumulator.add(slot, Contribution(1, 1, 0, start, payload, accumulator.checksum)) == (stop == SIZE)
-        sent.append(decode(payload, wire_dtype, stop - start))
-    return np.concatenate(sent)
+def upload(accumulator: RoundAccumulator, slot: int, values: Floats) -> Floats:
+    """Send `values`, and return the values that the message decodes to."""
+    payload = encode(values, accumulator.plan.wire_dtype)
+    assert accumulator.add(slot, Contribution(1, 1, 0, payload, accumulator.checksum))
+    return decode(payload, accumulator.plan.wire_dtype, SIZE)
 
 
-@pytest.mark.parametrize("cuts", [(), (512, 2048), (1024, 1280, 1792)], ids=["whole", "aligned", "unaligned"])
 @pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP])
 @pytest.mark.parametrize("wire_dtype", list(WireDtype))
 def test_commit_gives_the_bits_of_the_decoded_computation_and_nothing_changes_before(
-    wire_dtype: WireDtype, selection: SelectionKind, cuts: tuple[int, ...]
+    wire_dtype: WireDtype, selection: SelectionKind
 ) -> None:
     accumulator, replica, residual = make_round(wire_dtype, selection)
     expected_vector, expected_residual = replica.vector.copy(), residual.copy()
     updates = np.random.default_rng(1).standard_t(2, (2, SIZE)).astype(np.float32)
-    sent = [upload(accumulator, slot, update, cuts) for slot, update in enumerate(updates)]
-    accumulator.aggregate_bucket(0, message_bytes=1)
+    sent = [upload(accumulator, slot, update) for slot, update in enumerate(updates)]
+    accumulator.aggregate_bucket(0)
     assert np.array_equal(replica.vector, expected_vector)
     assert np.array_equal(residual, expected_residual)
 
@@ -70,7 +66,7 @@ def test_commit_gives_the_bits_of_the_decoded_computation_and_nothing_changes_be
 def test_huge_contribution_is_rejected_on_arrival_and_leaves_no_trace(wire_dtype: WireDtype) -> None:
     accumulator, _, _ = make_round(wire_dtype)
     with pytest.raises(DivergedError):
-        upload(accumulator, 0, np.full(SIZE, 1e32, np.float32), cuts=(512,))
+        upload(accumulator, 0, np.full(SIZE, 1e32, np.float32))
     assert accumulator.is_empty
 
 

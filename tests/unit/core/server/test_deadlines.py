@@ -233,14 +233,13 @@ def test_round_restarts_for_a_new_worker_after_all_members_left() -> None:
     assert server.round == 1
 
 
-def test_round_restart_ignores_the_rest_of_a_partially_sent_bucket() -> None:
+def test_round_restart_accepts_the_rest_of_a_partially_ignored_contribution() -> None:
     server = ScriptedServer(sizes=SMALL).start(1)
     server.drop(1)
     server.hello(2)
-    contribution = server.contribution()
-    server.send(2, replace(contribution, values=contribution.values[:4]))
+    server.send(2, server.contribution(bucket=0))
     server.ready(2)
-    server.send(2, replace(contribution, values=contribution.values[4:], offset=1))  # the rest of the ignored bucket
+    server.send(2, server.contribution(bucket=1))
     assert 2 not in server.closed
     server.contribute(2)
     assert server.round == 1

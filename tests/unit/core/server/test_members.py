@@ -221,7 +221,7 @@ def test_every_departure_has_a_reason() -> None:
     server = ScriptedServer(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
     server.drop(1)
     server.send(2, Leave(LeaveReason.DIVERGED, "bad memory"))
-    server.send(3, Contribution(9, 1, 0, 0, b"", 0))
+    server.send(3, Contribution(9, 1, 0, b"", 0))
     server.tick(100.0)
     reasons = [d.departure.reason for d in server.logged(fx.MemberLeft)]
     assert reasons == [LeaveReason.STREAM_CLOSED, LeaveReason.DIVERGED, LeaveReason.REJECTED, LeaveReason.LEASE_EXPIRED]

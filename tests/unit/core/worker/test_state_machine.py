@@ -43,15 +43,15 @@ def joined_worker() -> tuple[WorkerStateMachine, Cluster]:
 def test_worker_rejects_invalid_messages() -> None:
     engine, _ = joined_worker()
     with pytest.raises(MalformedMessageError, match="not open"):
-        engine.on_message(AggregateChunk(7, 0, 0, b""))
+        engine.on_message(AggregateChunk(7, 0, b""))
     with pytest.raises(MalformedMessageError, match="bucket 3"):
-        engine.on_message(AggregateChunk(1, 3, 0, b""))
-    with pytest.raises(MalformedMessageError, match="expected offset 0"):
-        engine.on_message(AggregateChunk(1, 0, 4, bytes(4)))
-    with pytest.raises(MalformedMessageError, match="expected offset 0"):
-        engine.on_message(AggregateChunk(1, 0, 0, b""))
+        engine.on_message(AggregateChunk(1, 3, b""))
+    with pytest.raises(MalformedMessageError, match="values take"):
+        engine.on_message(AggregateChunk(1, 0, bytes(4)))
+    with pytest.raises(MalformedMessageError, match="values take"):
+        engine.on_message(AggregateChunk(1, 0, b""))
     with pytest.raises(MalformedMessageError, match="has indices"):
-        engine.on_message(AggregateChunk(1, 0, 0, bytes(4), indices=b"\0\1"))
+        engine.on_message(AggregateChunk(1, 0, bytes(4), indices=b"\0\1"))
     plan = engine.plan
     assert plan is not None
     with pytest.raises(MalformedMessageError, match="before its aggregate was complete"):
@@ -185,7 +185,7 @@ def test_all_zero_parameter_buckets_are_sent_without_values(dtype: WireDtype) ->
     delta, buffers = np.zeros(9, np.float32), np.zeros(2, np.float32)
     delta[3:6] = 1
     current = make_worker_round(plan, 1, 9, 2, SMALL)
-    record = current.contribute(delta.copy(), buffers, local_steps=5, message_bytes=1 << 18)
+    record = current.contribute(delta.copy(), buffers, local_steps=5)
     assert [(m.bucket, bool(m.values)) for m in record.messages] == [(0, False), (1, True), (2, False), (3, True)]
     assert record.messages[0].local_steps == 5
     restored = make_worker_round(plan, 1, 9, 2, SMALL).restore_record(record.messages)
