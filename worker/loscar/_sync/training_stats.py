@@ -16,8 +16,7 @@ from torch import Tensor
 
 from loscar._sync.status import EngineStatus
 from loscar._sync.work_meter import WorkMeter
-from loscar._torch.host_copy import HostCopy
-from loscar_core.array_pool import ArrayPool
+from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
 from loscar_core.worker.run_steps import to_run_steps
@@ -78,8 +77,7 @@ class LossMeter:
             return
         device = losses[-1].device if isinstance(losses[-1], Tensor) else torch.device("cpu")
         tensors = [torch.as_tensor(loss, dtype=torch.float32, device=device) for loss in losses]
-        self._host_copy = HostCopy(len(losses), ArrayPool())
-        self._host_copy.add(torch.stack(tensors), slice(None))
+        self._host_copy = copy_to_host(torch.stack(tensors))
         self._record_copy_if_ready()
 
     def _record_copy_if_ready(self) -> None:
@@ -90,43 +88,6 @@ class LossMeter:
     def _record(self, losses: list[float]) -> None:
         self._unreported += losses
         self._recent += losses
-
-
-class ProgressEstimator:
-    """Estimates the completed fraction of the run, extrapolating the server's clock between two rounds."""
-
-    def __init__(self, get_status: Callable[[], EngineStatus], clock: Callable[[], float]) -> None:
-        self._get_status = get_status
-        self._clock = clock
-        self._lock = threading.Lock()  # A metrics thread may read the progress too.
-        self._progress: float | None = None
-        self._config: RunConfig | None = None
-        self._server_elapsed_s = math.nan
-        self._seen_at_s = 0.0  # Local time at which `_server_elapsed_s` was first seen.
-
-    def estimate(self, steps: int) -> float | None:
-        """Return the completed fraction of the run, or None if it has no set end.
-
-        It decreases only after `reset`, and if a new server sets other limits.
-        """
-        with self._lock:
-            status = self._get_status()
-            if status.config != self._config:
-                self._config = status.config
-                self._progress = None
-            if status.elapsed_s != self._server_elapsed_s:
-                self._server_elapsed_s = status.elapsed_s
-                self._seen_at_s = self._clock()
-            # The run's clock stops while there is no server, so do not extrapolate then.
-            extrapolated_s = 0.0 if status.plan is None else self._clock() - self._seen_at_s
-            progress = status.run_progress(status.elapsed_s + extrapolated_s, steps)
-            if progress is not None:
-                self._progress = max(self._progress or 0.0, progress)
-            return self._progress
-
-    def reset(self) -> None:
-        with self._lock:
-            self._progress = None
 
 
 def describe_device(device: torch.device) -> str:
@@ -168,7 +129,12 @@ class TrainingStats:
         self.num_edits = 0
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
         self.batch_fingerprint = 0
-        self._progress: ProgressEstimator | None = None  # Set when training starts.
+        self._get_status: Callable[[], EngineStatus] | None = None  # Set when training starts.
+        self._progress_lock = threading.Lock()  # A metrics thread may read the progress too.
+        self._progress: float | None = None
+        self._config: RunConfig | None = None  # The one to which `_progress` refers.
+        self._server_elapsed_s = math.nan
+        self._seen_at_s = 0.0  # Local time at which `_server_elapsed_s` was first seen.
         self._clock_at_run_start_s = 0.0
         self._joined_s = 0.0
         self._ended_s: float | None = None
@@ -179,7 +145,7 @@ class TrainingStats:
         """Start the timers. `get_status` must describe the server that decides when the run ends."""
         self._joined_s = max(0.0, get_status().elapsed_s)
         self._clock_at_run_start_s = self.clock() - self._joined_s
-        self._progress = ProgressEstimator(get_status, self.clock)
+        self._get_status = get_status
 
     def end_training(self) -> None:
         """Stop the timers at the end of the run."""
@@ -187,12 +153,12 @@ class TrainingStats:
 
     @property
     def started(self) -> bool:
-        return self._progress is not None
+        return self._get_status is not None
 
     @property
     def elapsed_s(self) -> float:
         """Seconds since the start of the run, including the time before this worker joined."""
-        if self._progress is None:
+        if not self.started:
             return 0.0
         return self.clock() - self._clock_at_run_start_s if self._ended_s is None else self._ended_s
 
@@ -208,15 +174,30 @@ class TrainingStats:
 
     @property
     def progress(self) -> float | None:
-        """Completed fraction of the run, or None if the run has no set end."""
-        if self._progress is None:
+        """Completed fraction of the run, or None if it has no set end. It decreases if a server sets other limits."""
+        if self._get_status is None:
             return 0.0
-        return self._progress.estimate(self.steps) if self._ended_s is None else 1.0
+        if self._ended_s is not None:
+            return 1.0
+        with self._progress_lock:
+            status = self._get_status()
+            if status.config != self._config:
+                self._config = status.config
+                self._progress = None
+            if status.elapsed_s != self._server_elapsed_s:
+                self._server_elapsed_s = status.elapsed_s
+                self._seen_at_s = self.clock()
+            # The server's clock is extrapolated between two rounds, but it stops while there is no server.
+            extrapolated_s = 0.0 if status.plan is None else self.clock() - self._seen_at_s
+            progress = status.run_progress(status.elapsed_s + extrapolated_s, self.steps)
+            if progress is not None:
+                self._progress = max(self._progress or 0.0, progress)
+            return self._progress
 
     def restart_progress(self) -> None:
         """Let the run's completed fraction decrease once, because the run was rolled back or its limit was raised."""
-        if self._progress is not None:
-            self._progress.reset()
+        with self._progress_lock:
+            self._progress = None
 
     def record_wait(self, waited_s: float) -> None:
         """Record a wait that has just ended. Waits without a step in between are combined into one interval."""
