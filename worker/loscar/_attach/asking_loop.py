@@ -19,7 +19,6 @@ from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
 from loscar._attach.loop_end import find_skipped_counter, is_in_loop_around, loop_variables
 from loscar._attach.output_replay import CallSite
 from loscar._attach.skipped_schedulers import SkippedSchedulers
-from loscar._attach.work_splitting import MicroBatch
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
@@ -41,12 +40,10 @@ class AskingLoop(ScriptLoop):
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)
-        _, splitter = self._start_at_saved_position()
+        splitter = self._start_at_saved_position()
         # If the loop skips the line with the optimizer's step, gradients must not be left over from a part of a step.
         splitter.takes_whole_steps = True
-        self._per_step = max(1, history.num_questions // (1 + history.num_omitted_steps))
-        self._index = 0  # Of the next pass in its step.
-        self._weight = 1.0
+        self._questions_per_step = max(1, history.num_questions // (1 + history.num_omitted_steps))
         self._own_generators = ExitStack()  # Open from the answer to the end of the pass's last backward call.
         self._num_backward_calls = len(history.backward_sites) // self._per_step  # In the current pass.
         self._backward_calls_per_pass = sys.maxsize
@@ -61,6 +58,10 @@ class AskingLoop(ScriptLoop):
         )
         patches.callback(self.use_script_random_numbers)
 
+    @property
+    def _per_step(self) -> int:
+        return self._questions_per_step
+
     def should_compute(self, batch: object, caller: FrameType) -> bool:
         """Begin the next micro-batch, and return whether it is this worker's."""
         self.use_script_random_numbers()
@@ -72,9 +73,10 @@ class AskingLoop(ScriptLoop):
         data = self._history.loaded_batch if batch is None else batch
         data = data if has_tensors(data) else loop_variables(caller)
         self._check_call(caller, data)
-        step, index = self._num_steps, self._index
-        self._weight = self._decide(MicroBatch(step, index, self._per_step, data, count_samples(data)))
-        self._num_steps, self._index = divmod(step * self._per_step + index + 1, self._per_step)
+        self._decide(data, count_samples(data))
+        if self._index == self._per_step:
+            self._step += 1
+            self._index = 0
         self.is_skipping = not self._weight
         if self._weight:
             self.has_run_model = self._has_own_pass = True
@@ -129,8 +131,7 @@ class AskingLoop(ScriptLoop):
                 "it loads a batch only if should_compute() is true, so all machines would train the same batches",
                 "load each batch before that call",
             )
-        self._history.backward_sites.append(site)
-        run(self._weight if self._has_new_passes else 1.0)  # Otherwise it may belong to an evaluation.
+        super().on_backward(run, site)
         self._num_backward_calls += 1
         if self._num_backward_calls >= self._backward_calls_per_pass:
             self.use_script_random_numbers()
@@ -151,8 +152,5 @@ class AskingLoop(ScriptLoop):
             self.refuse("its steps differ in length, so the skipped steps of its scheduler are unknown", PARTIAL_REMEDY)
         was_first_step = self.is_first_step
         applies = super().on_step(optimizer)
-        self._num_steps += was_first_step
+        self._step += was_first_step
         return applies
-
-    def _describe_first_step(self) -> tuple[int, int, int]:
-        return self._num_steps, self._per_step, self._per_step

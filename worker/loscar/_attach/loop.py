@@ -95,6 +95,9 @@ class Loop:
         self._history = history
         self._splitter: WorkSplitter | None = None
         self._schedulers: list[LRScheduler] = []
+        self._step = 0  # The script's current step, counting those before it was resumed.
+        self._index = 0  # Of the next pass in its step.
+        self._weight = 1.0  # Of the latest pass's gradient; 0 if the pass is skipped.
         self._passes_at_update = 0
         self._num_computed = 0  # Since the last update.
         self._applies_update = False
@@ -137,23 +140,30 @@ class Loop:
         if self.splitter is not None:
             raise cannot_split_error(reason, remedy)
 
-    def _decide(self, batch: MicroBatch) -> float:
-        """Begin a pass, and return the factor for its gradient, which is 0 if the pass is skipped."""
+    @property
+    def _per_step(self) -> int:
+        """Number of micro-batches that a step is expected to have."""
+        raise NotImplementedError
+
+    def _decide(self, data: object, num_samples: int) -> None:
+        """Begin the next pass of the current step, and set `_weight`. `MicroBatch` describes the arguments."""
+        batch = MicroBatch(self._step, self._index, self._per_step, data, num_samples)
+        self._index += 1
         self.num_passes += 1
         self._history.loaded_batch = None
         if self._splitter is not None and self._splitter.has_ended_run and batch.step != self._last_allowed_step:
             raise self._late_training_error()
         splitter = self.splitter
-        weight = 0.0 if splitter is None else splitter.begin_pass(batch)
-        self._num_computed += weight > 0
-        return weight
+        self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
+        self._num_computed += self._weight > 0
 
     def _late_training_error(self) -> Exception:
         return cannot_split_error("it starts a second training, and a run covers only one", "train once for each run")
 
     def on_backward(self, run: RunBackward, site: CallSite) -> None:
         """Run or skip a backward call that is part of no other one, and of no forward pass."""
-        raise NotImplementedError
+        self._history.backward_sites.append(site)
+        run(self._weight if self._has_new_passes else 1.0)  # Otherwise it may belong to an evaluation.
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
         self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step")
@@ -167,7 +177,7 @@ class Loop:
         if self.is_first_step or self._has_new_passes:
             splitter = self.splitter
             if splitter is not None and self.is_first_step:
-                self._num_computed = splitter.record_first_step(*self._describe_first_step())
+                self._num_computed = splitter.record_first_step(self._step, self._per_step, self._count_first_passes())
             self._applies_update = splitter is not None and self._num_computed > 0
             if splitter is not None:
                 splitter.on_update(applies=self._applies_update)
@@ -182,9 +192,9 @@ class Loop:
         self._history.backward_sites.clear()
         return self._applies_update
 
-    def _describe_first_step(self) -> tuple[int, int, int]:
-        """Return the arguments of `WorkSplitter.record_first_step`."""
-        raise NotImplementedError
+    def _count_first_passes(self) -> int:
+        """Return the number of passes that the script has computed before joining."""
+        return self._per_step
 
     def after_step(self) -> None:
         """Prepare for the end of the script's training, which may follow any step."""
@@ -214,7 +224,6 @@ class ScriptLoop(Loop):
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)
-        self._num_steps = 0  # Of the script, including those before it was resumed.
         self._first_step = 0
         self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
         self._is_saving = False
@@ -223,8 +232,8 @@ class ScriptLoop(Loop):
         self._end_watcher = LoopEndWatcher(self.finish, history.setup_stacks, history.started_at)
         patches.callback(self._end_watcher.stop)
 
-    def _start_at_saved_position(self) -> tuple[int, WorkSplitter]:
-        """Start splitting, and return the step at which this process has started, and the splitter."""
+    def _start_at_saved_position(self) -> WorkSplitter:
+        """Start splitting at the step that the optimizer's loaded state shows, or else at the script's first step."""
         run_id, _, position = self._optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
         if run_id != self._run_id and has_stepped(self._optimizer):
             raise cannot_split_error(
@@ -233,31 +242,31 @@ class ScriptLoop(Loop):
             )
         first_step = self._first_step = int(position) if run_id == self._run_id else 0
         splitter = self._start_splitting(first_step, {})
-        self._num_steps = first_step + self._history.num_omitted_steps
+        self._step = first_step + self._history.num_omitted_steps
         counting = (scheduler for scheduler in self._schedulers if hasattr(scheduler, "last_epoch"))
-        self._scheduler_offsets = {scheduler: scheduler.last_epoch - self._num_steps for scheduler in counting}
+        self._scheduler_offsets = {scheduler: scheduler.last_epoch - self._step for scheduler in counting}
         for name in ("state_dict", "__getstate__"):
             self._patches.replace(nn.Module, name, self._on_save)
         self._patches.callback(self._optimizer.register_state_dict_post_hook(self._add_position).remove)
-        return first_step, splitter
+        return splitter
 
     def _add_position(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
         # In the optimizer itself, a changing value would make `torch.compile` compile every step again.
-        state_dict["param_groups"][0][POSITION_KEY] = f"{self._run_id}:{self._num_steps}"
+        state_dict["param_groups"][0][POSITION_KEY] = f"{self._run_id}:{self._step}"
 
-    def _decide(self, batch: MicroBatch) -> float:
+    def _decide(self, data: object, num_samples: int) -> None:
         self._end_watcher.stop()
         splitter = self.splitter
         if splitter is not None and not self.num_passes:
             # Only a scheduler that has followed the first step counts steps. The others count epochs.
             offsets = self._scheduler_offsets.items()
-            following = ((s, offset) for s, offset in offsets if s.last_epoch - batch.step == offset)
+            following = ((s, offset) for s, offset in offsets if s.last_epoch - self._step == offset)
             totals = ((scheduled_steps(scheduler) or offset) - offset for scheduler, offset in following)
             splitter.total_steps = splitter.total_steps or max([0, *totals])
-        if splitter is not None and 0 < splitter.total_steps <= batch.step:
+        if splitter is not None and 0 < splitter.total_steps <= self._step:
             log.info("the script takes more than %d steps, so the run continues until it ends", splitter.total_steps)
             splitter.total_steps = 0
-        return super()._decide(batch)
+        super()._decide(data, num_samples)
 
     def on_step(self, optimizer: Optimizer) -> bool:
         self._end_watcher.stop()
@@ -277,18 +286,18 @@ class ScriptLoop(Loop):
 
     def _watch_for_end(self) -> None:
         # With --steps, the user has said that the script goes on, for example with a second loop.
-        if self.splitter is not None and self._num_steps >= (self.splitter.expected_steps or 0):
+        if self.splitter is not None and self._step >= (self.splitter.expected_steps or 0):
             self._end_watcher.start()
 
     def after_step(self) -> None:
         self._watch_for_end()
-        is_expected_end = self.splitter is not None and self._num_steps == self.splitter.expected_steps
+        is_expected_end = self.splitter is not None and self._step == self.splitter.expected_steps
         if is_expected_end and not self._end_watcher.can_watch:
             self._finish_at_expected_step()
 
     def _finish_at_expected_step(self) -> None:
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
-        self._last_allowed_step = self._num_steps
+        self._last_allowed_step = self._step
         self.finish()
 
     def _on_save(self, get_state: Callable[..., Any], module: nn.Module, *args: Any, **kwargs: Any) -> Any:
@@ -298,10 +307,10 @@ class ScriptLoop(Loop):
         trained_ids = set(map(id, self._session.internals.flat_model.parameters))
         if not trained_ids.isdisjoint(map(id, module.parameters())):
             splitter = self.splitter
-            if splitter is not None and self._num_steps == splitter.total_steps and not self._num_computed:
+            if splitter is not None and self._step == splitter.total_steps and not self._num_computed:
                 self._end_watcher.stop()
                 self._finish_at_expected_step()
-            self._saved_at_step = None if self._session.finished else self._num_steps
+            self._saved_at_step = None if self._session.finished else self._step
         self._is_saving = True
         try:
             return get_state(module, *args, **kwargs)
@@ -310,7 +319,7 @@ class ScriptLoop(Loop):
 
     def _late_training_error(self) -> Exception:
         return cannot_split_error(
-            f"it continues to train after the run has ended at step {self._num_steps}, where the script left its loop "
+            f"it continues to train after the run has ended at step {self._step}, where the script left its loop "
             "or saved its model for the expected last time",
             "give the run --steps with the steps of all its loops; with `loscar server --resume`, that extends it",
         )
@@ -319,17 +328,17 @@ class ScriptLoop(Loop):
         splitter = self._splitter
         if splitter is None:
             return
-        if self._saved_at_step is not None and self._num_steps - self._saved_at_step <= 1:
+        if self._saved_at_step is not None and self._step - self._saved_at_step <= 1:
             log.warning(
                 "the script has saved its model at step %d, before it was known that no training follows. That file "
                 "lacks the other workers' last updates; use the run's final model, and next time --steps %d",
                 self._saved_at_step,
                 self._saved_at_step,
             )
-        elif self._num_steps < (splitter.expected_steps or 0) and not self._session.finished:
+        elif self._step < (splitter.expected_steps or 0) and not self._session.finished:
             log.warning(
                 "the script took %d steps, not %d, so it used its model before the run's final round; use the run's "
                 "final model, and next time omit --steps (`loscar server` then needs --split-work)",
-                self._num_steps,
+                self._step,
                 splitter.expected_steps,
             )

@@ -19,7 +19,6 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 from types import CodeType, FrameType
@@ -95,51 +94,47 @@ def _is_pure(node: ast.AST) -> bool:
     return _callee_name(node) in _PURE_FUNCTIONS if isinstance(node, ast.Call) else isinstance(node, _PURE_NODES)
 
 
-@dataclass(frozen=True, slots=True)
-class _RangeLoop:
-    """A loop of the form `for NAME in range(...)`, whose arguments can be evaluated without side effects."""
+def _parse_range(loop: LoopNode) -> tuple[str, CodeType] | None:
+    """Return the variable and the arguments of `for NAME in range(...)`, if those have no side effects."""
+    if not isinstance(loop, ast.For) or not isinstance(loop.target, ast.Name):
+        return None
+    call = loop.iter
+    if isinstance(call, ast.Call) and _callee_name(call) == "tqdm" and call.args:
+        call = call.args[0]
+    if not isinstance(call, ast.Call) or _callee_name(call) not in ("range", "trange"):
+        return None
+    nodes = [node for argument in call.args for node in ast.walk(argument) if not isinstance(node, ast.Load)]
+    stop_names = {n.id for stop in call.args[1:] or call.args for n in ast.walk(stop) if isinstance(n, ast.Name)}
+    body = (node for statement in loop.body for node in ast.walk(statement))
+    assigned = {node.id for node in body if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    if assigned & {loop.target.id, *stop_names} or not all(map(_is_pure, nodes)):
+        return None
+    return loop.target.id, compile(f"[{', '.join(map(ast.unparse, call.args))}]", "<range>", "eval")
 
-    variable: str
-    arguments: CodeType
 
-    @classmethod
-    def parse(cls, loop: LoopNode) -> _RangeLoop | None:
-        if not isinstance(loop, ast.For) or not isinstance(loop.target, ast.Name):
-            return None
-        call = loop.iter
-        if isinstance(call, ast.Call) and _callee_name(call) == "tqdm" and call.args:
-            call = call.args[0]
-        if not isinstance(call, ast.Call) or _callee_name(call) not in ("range", "trange"):
-            return None
-        nodes = [node for argument in call.args for node in ast.walk(argument) if not isinstance(node, ast.Load)]
-        stop_names = {
-            n.id for argument in call.args[1:] or call.args for n in ast.walk(argument) if isinstance(n, ast.Name)
-        }
-        body = (node for statement in loop.body for node in ast.walk(statement))
-        assigned = {node.id for node in body if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-        if assigned & {loop.target.id, *stop_names} or not all(map(_is_pure, nodes)):
-            return None
-        return cls(loop.target.id, compile(f"[{', '.join(map(ast.unparse, call.args))}]", "<range>", "eval"))
+class _TrainingLoop:
+    """A loop of the script that encloses an optimizer step."""
+
+    def __init__(self, node: LoopNode) -> None:
+        self.node = node
+        self.range = _parse_range(node)
+        self.can_break = any(isinstance(inner, ast.Break | ast.Return) for inner in _walk_scope(node))
 
     def position(self, frame: FrameType) -> tuple[int, int] | None:
         """Return the index of the current iteration in `frame` and the number of iterations, or None if unknown."""
+        if self.range is None:
+            return None
+        variable, arguments = self.range
         try:
-            bounds = range(*eval(self.arguments, frame.f_globals, frame.f_locals))
-            remaining = range(frame.f_locals[self.variable] + bounds.step, bounds.stop, bounds.step)
+            bounds = range(*eval(arguments, frame.f_globals, frame.f_locals))
+            remaining = range(frame.f_locals[variable] + bounds.step, bounds.stop, bounds.step)
             return len(bounds) - len(remaining) - 1, len(bounds)
         except Exception:
             return None
 
-
-@dataclass(frozen=True, slots=True)
-class _TrainingLoop:
-    node: LoopNode
-    range_loop: _RangeLoop | None
-    can_break: bool
-
     def is_last_iteration(self, frame: FrameType) -> bool | None:
         """Return whether the loop in `frame` will not repeat, or None if that is unknown."""
-        position = None if self.range_loop is None else self.range_loop.position(frame)
+        position = self.position(frame)
         return None if position is None else position[0] + 1 == position[1]
 
 
@@ -198,8 +193,7 @@ class LoopEndWatcher:
         for loop in _loops_around(code, line):
             setup_lines = (number for stack in self._setup_stacks for other, number in stack if other is code)
             if not any(_contains(loop, number) for number in setup_lines):
-                can_break = any(isinstance(node, ast.Break | ast.Return) for node in _walk_scope(loop))
-                self._loops.setdefault(code, {})[loop] = _TrainingLoop(loop, _RangeLoop.parse(loop), can_break)
+                self._loops.setdefault(code, {})[loop] = _TrainingLoop(loop)
 
     def _enclosing_loops(self, frame: FrameType) -> list[_TrainingLoop]:
         return [loop for loop in self._loops.get(frame.f_code, {}).values() if _contains(loop.node, frame.f_lineno)]
@@ -214,9 +208,8 @@ class LoopEndWatcher:
         loops = [(loop, frame) for frame in frames for loop in reversed(self._enclosing_loops(frame))]
         fraction = 1.0
         for depth, (loop, frame) in enumerate(loops):
-            position = loader_position if depth == 0 and isinstance(loop.node, ast.For) else None
-            if loop.range_loop is not None:
-                position = loop.range_loop.position(frame)
+            is_over_loader = depth == 0 and isinstance(loop.node, ast.For) and loop.range is None
+            position = loader_position if is_over_loader else loop.position(frame)
             if position is None or position[0] < 0 or loop.can_break:
                 return None
             fraction = (position[0] + fraction) / position[1]

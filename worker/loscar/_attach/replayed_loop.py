@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from loscar._attach.batch_fingerprint import count_samples, has_tensors
 from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
 from loscar._attach.output_replay import CallSite, OutputReplay
-from loscar._attach.work_splitting import ASK_REMEDY, MicroBatch
+from loscar._attach.work_splitting import ASK_REMEDY
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 from loscar.session import Session
@@ -44,11 +44,10 @@ class ReplayedLoop(ScriptLoop):
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)
         if not session.finished:
-            self._start_at_saved_position()[1].slow_skip_remedy = ASK_REMEDY
+            self._start_at_saved_position().slow_skip_remedy = ASK_REMEDY
         self._parameters = list(session.internals.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
-        self._weight: float | None = None  # Of the current pass's gradient; 0 if it is skipped, None if undecided.
-        self._index = 0  # Of the next pass in its step.
+        self._is_decided = False  # Whether `_weight` belongs to the current pass.
         self._recent_lengths: deque[int] = deque(maxlen=2)  # The last step of an epoch may be short.
         self._total_computed = 0
         self._total_skipped = 0
@@ -79,24 +78,27 @@ class ReplayedLoop(ScriptLoop):
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
+    @property
+    def _per_step(self) -> int:
+        return max(self._recent_lengths, default=1)
+
     def _pass_weight(self, inputs: object = None) -> float:
         """Return the factor for the gradient of the current pass, which is 0 if the pass is skipped."""
-        if self._weight is None:
+        if not self._is_decided:
             has_changed = self._weight_sums is not None and self._weight_sums != self._sum_weights()
             if has_changed or self._version not in (None, self._parameters[0]._version):
                 self.refuse("it changes the weights between two backward passes of one step, as SAM and FGM do")
-            self._weight = self._begin_pass(inputs)
+            self._begin_pass(inputs)
+            self._is_decided = True
             self.is_skipping = not self._weight
             while self._weight and self._filled:
                 self._filled.pop().grad = None  # The optimizer must not move a parameter that no pass has used.
         return self._weight
 
-    def _begin_pass(self, inputs: object) -> float:
+    def _begin_pass(self, inputs: object) -> None:
         # The model's inputs may contain noise from a GPU's generator, or the results of a frozen encoder.
         data = self._history.loaded_batch if has_tensors(self._history.loaded_batch) else inputs
-        per_step = max(self._recent_lengths, default=1)
-        self._index += 1
-        return self._decide(MicroBatch(self._num_steps, self._index - 1, per_step, data, count_samples(inputs)))
+        self._decide(data, count_samples(inputs))
 
     def _sum_weights(self) -> list[float]:
         """Return a checksum of the weights. Their version counters miss changes through `.data`."""
@@ -125,10 +127,10 @@ class ReplayedLoop(ScriptLoop):
                 run(1.0 if self.splitter is None else weight)
         self._total_computed += weight > 0
         is_due = self._total_computed < WEIGHT_CHECK_INTERVAL or self._total_computed % WEIGHT_CHECK_INTERVAL == 0
-        has_next_pass = self._index < max(self._recent_lengths, default=1)
+        has_next_pass = self._index < self._per_step
         self._weight_sums = self._sum_weights() if weight and is_due and has_next_pass else None
         self._version = self._parameters[0]._version
-        self._weight = None
+        self._is_decided = False
         replay.end_pass(was_training=True)
         self._watch_for_end()  # The last micro-batches may not make up a step.
         if not replay.can_replay:
@@ -188,7 +190,7 @@ class ReplayedLoop(ScriptLoop):
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
         self.has_run_model = has_run_model or not self._replay.has_training_calls
         self._computed_calls_at_step = self._replay.num_computed_calls
-        self._num_steps += 1
+        self._step += 1
         self._stepped = [optimizer]
         self._filled.clear()
         self._index = 0
@@ -199,6 +201,3 @@ class ReplayedLoop(ScriptLoop):
         if self.splitter is not None:
             self._replay.compute_kept()  # No further pass would do so.
         super().finish()
-
-    def _describe_first_step(self) -> tuple[int, int, int]:
-        return self._num_steps, self._recent_lengths[-1], self._recent_lengths[-1]

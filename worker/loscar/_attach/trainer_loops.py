@@ -19,10 +19,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import count_samples
-from loscar._attach.loop import Loop, RunBackward, ScriptHistory
-from loscar._attach.output_replay import CallSite
+from loscar._attach.loop import Loop, ScriptHistory
 from loscar._attach.side_effects import DataFlowTracker, ModuleState
-from loscar._attach.work_splitting import MicroBatch
 from loscar._shared_paths import claim_output_dir, separate_lightning_checkpoints
 from loscar._torch.patches import Patches
 from loscar.session import Session
@@ -89,8 +87,6 @@ class _TrainerLoop(Loop):
         super().__init__(session, optimizer, patches, history)
         self._trainer = trainer
         self._step = self._trainer_step
-        self._index = 0  # Of the next pass in its step.
-        self._weight = 1.0
         self._own_loss: Tensor | None = None  # Of the last computed micro-batch, as a mean over its samples.
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
@@ -105,10 +101,6 @@ class _TrainerLoop(Loop):
 
     @property
     def _trainer_step(self) -> int:
-        raise NotImplementedError
-
-    @property
-    def _per_step(self) -> int:
         raise NotImplementedError
 
     def _total_steps(self) -> int:
@@ -131,8 +123,7 @@ class _TrainerLoop(Loop):
             )
         if step != self._step:
             self._step, self._index = step, 0
-        self._weight = self._decide(MicroBatch(step, self._index, self._per_step, batch, num_samples))
-        self._index += 1
+        self._decide(batch, num_samples)
 
     @property
     def _recent_loss(self) -> Tensor | float | None:
@@ -176,18 +167,14 @@ class _TrainerLoop(Loop):
         self._own_loss = loss.detach().float().mean()
         self._session.report_loss(self._own_loss)
 
-    def on_backward(self, run: RunBackward, site: CallSite) -> None:
-        self._history.backward_sites.append(site)
-        run(self._weight if self._has_new_passes else 1.0)
-
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
         self.refuse(
             f"{type(optimizer).__name__} evaluates its closure more than once per step", "use another optimizer"
         )
 
-    def _describe_first_step(self) -> tuple[int, int, int]:
+    def _count_first_passes(self) -> int:
         self._index = max(1, min(self._per_step, len(self._history.backward_sites)))
-        return self._step, self._per_step, self._index
+        return self._index
 
 
 def _is_in_optimizer_step() -> bool:
