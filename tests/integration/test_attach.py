@@ -5,7 +5,9 @@ from __future__ import annotations
 import gc
 import signal
 import sys
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -376,6 +378,23 @@ def test_live_instances_finds_frozen_objects_and_keeps_them_frozen(
         gc.unfreeze()
     assert optimizer in live_instances(SGD)
     assert (gc.get_freeze_count() > 0) is frozen
+
+
+def test_live_instances_does_not_disturb_a_thread_that_builds_tuples() -> None:
+    """CPython resizes a tuple that it fills from a generator, and raises SystemError if anything else refers to it."""
+    _heap = [[] for _ in range(300_000)]  # The search must outlast the interpreter's switch interval.
+    is_done = threading.Event()
+
+    def build_tuples() -> None:
+        while not is_done.is_set():
+            tuple([] for _ in range(100))
+
+    with ThreadPoolExecutor(1) as pool:
+        building = pool.submit(build_tuples)
+        for _ in range(5):
+            live_instances(SGD)
+        is_done.set()
+        building.result()
 
 
 def train_identical_models() -> Tensor:
