@@ -6,7 +6,7 @@ import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from itertools import chain, compress, count, pairwise, starmap, tee
+from itertools import chain, compress, count, pairwise, starmap
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -44,25 +44,24 @@ def subclasses_of(cls: type) -> set[type]:
     return {cls}.union(*map(subclasses_of, type.__subclasses__(cls)))
 
 
-def _iter_tracked_objects(classes: Iterable[type]) -> Iterator[Any]:
-    """Return an iterator over the objects of these exact types that runs no Python code, and starts when it is read.
+def _search(classes: set[type]) -> list[Any]:
+    """Return the objects of these exact types that the garbage collector tracks.
 
-    The list of all objects also holds the tuples that other threads are still building, which makes those threads
-    fail. No other thread can run while `list` reads this iterator. `gc.get_referrers` is safe too, but it takes ten
-    times as long for the hundreds of subclasses of `nn.Module`.
+    The list of all objects also holds the tuples that other threads are still building, which makes those threads fail.
+    It is therefore filled, filtered and cleared within one call of `list`, which runs no Python code and so never lets
+    another thread run. `gc.get_referrers` is safe too, but slow for the hundreds of subclasses of `nn.Module`.
     """
     class_ids = set(map(id, classes))
-    objects, copies = tee(chain.from_iterable(starmap(gc.get_objects, [()])))
-    return compress(objects, map(class_ids.__contains__, map(id, map(type, copies))))
-
-
-def _search(classes: set[type]) -> list[Any]:
+    objects: list[Any] = []
+    fill = map(objects.extend, starmap(gc.get_objects, [()]))
+    matches = compress(objects, map(class_ids.__contains__, map(id, map(type, objects))))
+    clear = starmap(objects.clear, [()])
     num_frozen = gc.get_freeze_count()  # The search omits frozen objects.
     gc.unfreeze()
-    instances = list(_iter_tracked_objects(classes))
+    results = list(chain(fill, matches, clear))
     if num_frozen:
         gc.freeze()
-    return instances
+    return results[1:-1]  # Without the results of `fill` and `clear`.
 
 
 @contextmanager
