@@ -113,7 +113,7 @@ def test_trainers_with_one_directory_save_and_resume_separately(
             workers = [processes.python(*script, server.address, str(output), mode) for _ in range(2)]
         for worker in workers:
             worker.wait_for_output(f"{report} ", 180)
-        assert sum("runs this command in the same directory" in worker.err for worker in workers) == is_attached
+        assert sum("run this command in the same directory" in worker.err for worker in workers) == is_attached
         assert len(status_of(server.address).members) == 2
         for worker in workers:
             kill_tree(worker.popen)
