@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 MAX_FREE_ARRAYS = 24
 """Number of free arrays to keep. A worker needs one for each round of a step, all at the same time."""
 
-MAX_OVERSIZE_VALUES = 1
-"""Number of values by which a reused array may exceed the requested size. The rounds of a sweep differ by one."""
+SPARE_VALUES = 1
+"""Number of extra values in each array, so that it fits all rounds of a sweep, which differ by one value."""
 
 
 def _map_anonymous(size: int) -> mmap.mmap:
@@ -49,6 +49,7 @@ class ArrayPool:
 
     def __init__(self, file_allocator: Callable[[int], NDArray[np.float32] | None] = lambda _: None) -> None:
         self._file_allocator = file_allocator
+        self._last_size = 0
         self._free_arrays: deque[NDArray[np.float32]] = deque(maxlen=MAX_FREE_ARRAYS)
 
     def clear(self) -> None:
@@ -64,16 +65,17 @@ class ArrayPool:
         """Return an uninitialized float32 array of shape (size,)."""
         if size < self.min_pooled_size:
             return np.empty(size, np.float32)
-        owner = None
+        self._last_size = size
+        owner = np.empty(0, np.float32)
         with contextlib.suppress(IndexError):  # The pool is empty, possibly because of another thread.
-            while owner is None or not size <= owner.size <= size + MAX_OVERSIZE_VALUES:
+            while not _fits(owner, size):
                 owner = self._free_arrays.pop()
-        if owner is None or not size <= owner.size <= size + MAX_OVERSIZE_VALUES:
-            owner = np.frombuffer(_map_anonymous(4 * size), np.float32)
+        if not _fits(owner, size):
+            owner = np.frombuffer(_map_anonymous(4 * (size + SPARE_VALUES)), np.float32)
         # Basing the array on a memoryview makes NumPy keep `array`, not `owner`, as the base of its views. The
         # finalizer therefore runs only after the last view is gone.
         array = np.frombuffer(owner.data, np.float32, size)
-        weakref.finalize(array, self._free_arrays.append, owner).atexit = False
+        weakref.finalize(array, self._release, owner).atexit = False
         return array
 
     def copy(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -81,3 +83,11 @@ class ArrayPool:
         array = self.allocate(values.size)
         array[:] = values
         return array
+
+    def _release(self, owner: NDArray[np.float32]) -> None:
+        if _fits(owner, self._last_size):
+            self._free_arrays.append(owner)
+
+
+def _fits(owner: NDArray[np.float32], size: int) -> bool:
+    return abs(owner.size - SPARE_VALUES - size) <= SPARE_VALUES

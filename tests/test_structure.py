@@ -198,8 +198,8 @@ def test_core_works_without_torch_and_grpc() -> None:
 import importlib, sys
 for name in {names!r}:
     importlib.import_module(name)
-from loscar_core.selection.selectors import SelectionKind, select
-assert select(SelectionKind.SWEEP, 0, 1, 100, 10).size == 10
+from loscar_core.selection.selectors import SelectionKind, select_indexer
+assert select_indexer(SelectionKind.SWEEP, 0, 1, 100, 10).size == 10
 assert "asyncio" not in sys.modules
 """
     python(code, {*GRPC, *TORCH, "uvloop", "rich", "safetensors"})

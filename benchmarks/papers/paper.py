@@ -32,7 +32,7 @@ from benchmarks import _bench, _simulated
 from loscar.tasks.base import ArrayDataset
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.methods.merge import MergeKind, merge
-from loscar_core.selection.selectors import SelectionKind, select
+from loscar_core.selection.selectors import SelectionKind, as_indices, select_indexer
 
 BATCH = 256
 MERGES = ("blocking", "overwrite", "delay-corrected")
@@ -169,7 +169,7 @@ def run(problem: Problem, setting: Setting, variant: str, seed: int) -> Iterator
     for number in range(1, setting.rounds + 1):
         for worker, step_time in enumerate(setting.step_times):
             problem.train(local_models[worker], worker, setting.budget * period // step_time)
-        chosen = torch.from_numpy(select(SelectionKind.RANDOM, seed, number, len(replica), count))
+        chosen = torch.from_numpy(as_indices(select_indexer(SelectionKind.RANDOM, seed, number, len(replica), count)))
         before = replica[chosen]
         sent = local_models[:, chosen] - before
         if variant != "blocking":

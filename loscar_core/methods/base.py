@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 from loscar_core.compression.codecs import Floats
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import Merge, MergeKind
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
@@ -259,7 +259,7 @@ def apply_method_config(method: Method, values: Mapping[str, Any], user_specifie
 
 def require_selection(method: Method, selection: SelectionKind | None) -> None:
     """Raise ConfigError if the method does not work with this way of selecting the coordinates to send."""
-    if selection in TOP_K_SELECTIONS and method.requires_shared_selection:
+    if selection is SelectionKind.TOPK and method.requires_shared_selection:
         raise ConfigError(
             f"--selection {selection.value} is not for method {method.name}, which {method.requires_shared_selection}"
         )

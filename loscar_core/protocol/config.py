@@ -18,7 +18,7 @@ from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.options import check_bounds, option
 from loscar_core.protocol.shard import Shard, parse_shard
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind, num_coordinates_for_density
+from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
 
 MAX_SEED = (1 << 63) - 1
 MAX_DURATION_S = 1e9
@@ -168,7 +168,7 @@ class RunConfig:
         """Yield (field name, default) for each setting that the other settings prevent the server from tuning."""
         if self.selection is SelectionKind.ALL:
             yield "density", 1.0
-        if self.has_fixed_sync_schedule or self.selection in TOP_K_SELECTIONS:
+        if self.has_fixed_sync_schedule or self.selection is SelectionKind.TOPK:
             yield "density", DEFAULT_DENSITY
         if self.has_fixed_sync_schedule:
             yield from (("wire_dtype", WireDtype.FLOAT32), ("sync_interval_s", DEFAULT_SYNC_INTERVAL_S))

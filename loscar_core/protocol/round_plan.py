@@ -21,13 +21,11 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import (
     Indexer,
-    Indices,
     SelectionKind,
-    as_indices,
+    indexer_size,
     rounds_to_cover_model,
     select_indexer,
     selection_checksum,
-    selection_size,
 )
 
 HISTORY_ROUNDS = 256
@@ -35,6 +33,15 @@ HISTORY_ROUNDS = 256
 
 MAX_COPY_FRACTION_PER_STEP = 1 / 6
 """Maximum fraction of a large model that a worker prefetches between two steps, for the rounds of the next step."""
+
+MIN_SWEEPS_FOR_INT4_FINAL = 8
+"""Number of sweeps after which so little unsent progress remains, relative to the total, that int4 can end the run."""
+
+MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL = 2
+"""The lower limit for a large model, for which int8 would add seconds or minutes to the end of the run.
+
+The last of three sweeps carries a third of the progress, and int4 changes that third by about a tenth of its norm.
+"""
 
 
 class RoundKind(IntEnum):
@@ -92,7 +99,7 @@ class RoundPlan:
     @property
     def is_top_k(self) -> bool:
         """Whether each worker selects its own coordinates and sends their indices. The aggregate covers their union."""
-        return self.selection.selector.is_top_k
+        return self.selection is SelectionKind.TOPK
 
     def indexer(self, seed: int, num_parameters: int) -> Indexer:
         """Return the selected coordinates in ascending order, or all coordinates for a top-k round.
@@ -100,14 +107,6 @@ class RoundPlan:
         A returned array is cached and must not be modified.
         """
         return _cached_indexer(self.selection, seed, self.round, num_parameters, self.count)
-
-    def indices(self, seed: int, num_parameters: int) -> Indices:
-        """Return the coordinates of `indexer` as an int64 array."""
-        return as_indices(self.indexer(seed, num_parameters))
-
-    def size(self, seed: int, num_parameters: int) -> int:
-        """Return the exact number of selected coordinates, which is below `count` if the model divides unevenly."""
-        return selection_size(self.selection, seed, self.round, num_parameters, self.count)
 
     def buckets(
         self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes()
@@ -137,7 +136,7 @@ def _cached_buckets(
 ) -> tuple[Bucket, ...]:
     if plan.is_top_k:
         return make_buckets(num_parameters, buffer_size, sizes, sizes.top_k_bucket_size)
-    return make_buckets(plan.size(seed, num_parameters), buffer_size, sizes)
+    return make_buckets(indexer_size(plan.indexer(seed, num_parameters)), buffer_size, sizes)
 
 
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> SelectionKind:
@@ -145,7 +144,7 @@ def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSiz
     if config.selection is not None:
         return config.selection
     needs_rows = config.setting_without_outer_step is None
-    needs_ranges = needs_rows or MemoryPolicy.for_model(num_parameters, sizes).selects_ranges
+    needs_ranges = needs_rows or MemoryPolicy.for_model(num_parameters, sizes).works_in_ranges
     return SelectionKind.RANGE if needs_ranges else SelectionKind.SWEEP
 
 
@@ -154,9 +153,7 @@ def resolve_num_coordinates(config: RunConfig, num_parameters: int, sizes: Trans
     requested = config.requested_num_coordinates(num_parameters)
     if requested is None:
         return None
-    return resolve_selection(config, num_parameters, sizes).selector.max_coordinates_per_round(
-        num_parameters, requested
-    )
+    return resolve_selection(config, num_parameters, sizes).max_coordinates_per_round(num_parameters, requested)
 
 
 def plan_round(
@@ -180,7 +177,8 @@ def plan_round(
         if config.final_round is FinalRound.DENSE:
             # No later round can send the quantization error of a final round, so it uses at least int4 or int8.
             policy = MemoryPolicy.for_model(num_parameters, sizes)
-            is_long_run = (round_ - 1) * count > policy.min_sweeps_for_int4_final * num_parameters
+            min_sweeps = MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL if policy.works_in_ranges else MIN_SWEEPS_FOR_INT4_FINAL
+            is_long_run = (round_ - 1) * count > min_sweeps * num_parameters
             narrowest = WireDtype.INT4 if is_long_run else WireDtype.INT8
             final_dtype = max(wire_dtype, narrowest, key=lambda dtype: dtype.itemsize)
             selection = SelectionKind.ALL if policy.final_round_count == num_parameters else SelectionKind.RANGE

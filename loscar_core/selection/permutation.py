@@ -37,9 +37,9 @@ _GAMMA: Final = 0x9E3779B97F4A7C15
 _MIX64_FIRST: Final = 0xBF58476D1CE4E5B9
 _MIX64_SECOND: Final = 0x94D049BB133111EB
 # The multipliers of Wellons' 32-bit finalizer "lowbias32".
-MIX32_FIRST: Final = np.uint32(0x7FEB352D)
-MIX32_SECOND: Final = np.uint32(0x846CA68B)
-# Number of elements per pass, chosen so that the four scratch arrays fit in a core's L2 cache.
+_MIX32_FIRST: Final = np.uint32(0x7FEB352D)
+_MIX32_SECOND: Final = np.uint32(0x846CA68B)
+# Number of elements per pass, chosen so that the temporary arrays fit in a core's L2 cache.
 CACHE_BLOCK_SIZE: Final = 1 << 14
 
 
@@ -132,55 +132,29 @@ def _permute_domain(points: NDArray[np.int64], bits: int, key: PermutationKey) -
     rounds = FEISTEL_ROUNDS if bits >= SMALL_DOMAIN_BITS else FEISTEL_ROUNDS_SMALL
     left_bits = bits // 2
     right_bits = bits - left_bits
-    right_mask = (1 << right_bits) - 1
     images = np.empty(points.size, dtype=np.int64)
-    size = min(CACHE_BLOCK_SIZE, points.size)
-    left_buffer = np.empty(size, dtype=np.uint32)
-    right_buffer = np.empty(size, dtype=np.uint32)
-    mixed_buffer = np.empty(size, dtype=np.uint32)
-    shifted_buffer = np.empty(size, dtype=np.uint32)
     for start in range(0, points.size, CACHE_BLOCK_SIZE):
-        chunk = points[start : start + CACHE_BLOCK_SIZE]
-        image = images[start : start + CACHE_BLOCK_SIZE]
-        left, right = left_buffer[: chunk.size], right_buffer[: chunk.size]
-        mixed, shifted = mixed_buffer[: chunk.size], shifted_buffer[: chunk.size]
-        np.right_shift(chunk, right_bits, out=image)
-        left[:] = image
-        np.bitwise_and(chunk, right_mask, out=image)
-        right[:] = image
-        for index in range(rounds):
-            multiplier, addend = key.multipliers[index], key.addends[index]
-            if index % 2 == 0:
-                mix32(right, multiplier, addend, 32 - left_bits, mixed, shifted)
-                np.bitwise_xor(left, mixed, out=left)
-            else:
-                mix32(left, multiplier, addend, 32 - right_bits, mixed, shifted)
-                np.bitwise_xor(right, mixed, out=right)
-        image[:] = left
-        np.left_shift(image, right_bits, out=image)
-        np.bitwise_or(image, right, out=image)
+        block = points[start : start + CACHE_BLOCK_SIZE]
+        left = (block >> right_bits).astype(np.uint32)
+        right = (block & (1 << right_bits) - 1).astype(np.uint32)
+        for index in range(0, rounds, 2):
+            left ^= mix32(right, key, index, left_bits)
+            right ^= mix32(left, key, index + 1, right_bits)
+        images[start : start + CACHE_BLOCK_SIZE] = left.astype(np.int64) << right_bits | right
     return images
 
 
-def mix32(
-    half: NDArray[np.uint32],
-    multiplier: int,
-    addend: int,
-    drop: int,
-    mixed: NDArray[np.uint32],
-    shifted: NDArray[np.uint32],
-) -> None:
-    """Write the Feistel round function to `mixed`: the top `32 - drop` bits of a keyed 32-bit hash of `half`.
+def mix32(values: NDArray[np.uint32], key: PermutationKey, index: int, bits: int) -> NDArray[np.uint32]:
+    """Return the function of Feistel round `index`: the top `bits` bits of a keyed 32-bit hash of each value.
 
-    `shifted` is scratch space. The uint32 arithmetic wraps modulo 2^32 by design. The top bits of the last product
-    depend on all lower bits, so no further mixing is needed.
+    The uint32 arithmetic wraps modulo 2^32 by design. The top bits of the last product depend on all lower bits, so no
+    further mixing is needed.
     """
-    np.multiply(half, np.uint32(multiplier), out=mixed)
-    np.add(mixed, np.uint32(addend), out=mixed)
-    np.right_shift(mixed, np.uint32(16), out=shifted)
-    np.bitwise_xor(mixed, shifted, out=mixed)
-    np.multiply(mixed, MIX32_FIRST, out=mixed)
-    np.right_shift(mixed, np.uint32(15), out=shifted)
-    np.bitwise_xor(mixed, shifted, out=mixed)
-    np.multiply(mixed, MIX32_SECOND, out=mixed)
-    np.right_shift(mixed, np.uint32(drop), out=mixed)
+    mixed: NDArray[np.uint32] = values * np.uint32(key.multipliers[index])
+    mixed += np.uint32(key.addends[index])
+    mixed ^= mixed >> np.uint32(16)
+    mixed *= _MIX32_FIRST
+    mixed ^= mixed >> np.uint32(15)
+    mixed *= _MIX32_SECOND
+    mixed >>= np.uint32(32 - bits)
+    return mixed

@@ -1,7 +1,6 @@
 """Selects a round's coordinates as a pure function of the seed and the round, so that all machines agree on them.
 
-To add a selection, write a `Selector` subclass and list it in `SelectionKind`. proto/SPEC.md specifies the
-algorithms, with test vectors, for implementations in other languages.
+proto/SPEC.md specifies the algorithms, with test vectors, for implementations in other languages.
 """
 
 from __future__ import annotations
@@ -17,8 +16,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.errors import ConfigError
-from loscar_core.selection.permutation import MAX_DOMAIN, SELECTION_ALGORITHM_VERSION, derive_key, permute
-from loscar_core.selection.sweep import SWEEP_CODE, sweep_indices
+from loscar_core.selection.permutation import (
+    CACHE_BLOCK_SIZE,
+    MAX_DOMAIN,
+    SELECTION_ALGORITHM_VERSION,
+    derive_key,
+    mix32,
+    permute,
+)
 from loscar_core.units import ceil_div
 
 Indices = NDArray[np.int64]
@@ -26,102 +31,11 @@ Indexer = Indices | slice
 """Ascending coordinates, as an int64 array or, to avoid a large array, as a slice if they are contiguous."""
 
 _MAX_UINT64: Final = (1 << 64) - 1
-# A selection is sorted with a boolean mask if the mask takes at most this many bytes per selected index.
-_MAX_MASK_BYTES_PER_INDEX: Final = 32
-
-
-class Selector:
-    """Base class of the strategies that select `count` of `num_parameters` coordinates for a round.
-
-    Attributes:
-        code: Number that identifies the strategy on the wire, in checksums and in permutation keys. The key for
-            shuffling data uses 4, which is free because top-k selection needs no key.
-        is_top_k: Whether each worker selects its own coordinates, so that indices must be sent.
-        is_cyclic: Whether each cycle of ⌈num_parameters / count⌉ rounds selects each coordinate exactly once.
-    """
-
-    code: int
-    is_top_k = False
-    is_cyclic = False
-
-    def max_coordinates_per_round(self, num_parameters: int, count: int) -> int:
-        """Return the size of the largest round if `count` coordinates are requested. The function is idempotent."""
-        return ceil_div(num_parameters, rounds_to_cover_model(num_parameters, count)) if self.is_cyclic else count
-
-    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        """Return the coordinates of a round. For top-k selection, return all coordinates that workers choose from."""
-        return slice(0, num_parameters)
-
-    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
-        """Return the number of coordinates of a round. Subclasses override this to avoid computing the selection."""
-        return indexer_size(self.indexer(seed, round, num_parameters, count))
-
-
-class RandomSelector(Selector):
-    """Selects coordinates uniformly at random in each round, as in the LOSCAR-SGD paper."""
-
-    code = 1
-
-    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        return _sorted_sample(count, num_parameters, seed, self.code, round)
-
-    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
-        return count
-
-
-class SweepSelector(Selector):
-    """Selects one coordinate from each block of L adjacent ones, so that L rounds cover the model."""
-
-    code = SWEEP_CODE
-    is_cyclic = True
-
-    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        length = rounds_to_cover_model(num_parameters, count)
-        coordinates = sweep_indices(range(ceil_div(num_parameters, length)), length, seed, round)
-        return coordinates[:-1] if coordinates[-1] >= num_parameters else coordinates
-
-    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
-        length = rounds_to_cover_model(num_parameters, count)
-        full_blocks, rest = divmod(num_parameters, length)
-        if not rest:
-            return full_blocks
-        last_coordinate = int(sweep_indices(range(full_blocks, full_blocks + 1), length, seed, round)[0])
-        return full_blocks + (last_coordinate < num_parameters)
-
-
-class RangeSelector(Selector):
-    """Divides the model into nearly equal contiguous ranges, and selects them in turn."""
-
-    code = 8
-    is_cyclic = True
-
-    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        length = rounds_to_cover_model(num_parameters, count)
-        range_index = (round - 1) % length
-        return slice(num_parameters * range_index // length, num_parameters * (range_index + 1) // length)
-
-
-class TopKSelector(Selector):
-    """Lets each worker select the coordinates at which its update has the largest magnitudes."""
-
-    code = 4
-    is_top_k = True
-
-    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
-        return count
-
-
-class AllSelector(Selector):
-    """Selects all coordinates, regardless of the requested count."""
-
-    code = 5
-
-    def max_coordinates_per_round(self, num_parameters: int, count: int) -> int:
-        return num_parameters
+_SWEEP_HASH_BITS: Final = 16
 
 
 class SelectionKind(Enum):
-    """A way to choose the coordinates that a round sends (`--selection`). Its `selector` implements it.
+    """A way to choose the coordinates that a round sends (`--selection`).
 
     Example:
         >>> from loscar.methods import SelectionKind
@@ -129,22 +43,35 @@ class SelectionKind(Enum):
         True
     """
 
-    RANDOM = "random", RandomSelector()
-    SWEEP = "sweep", SweepSelector()
-    RANGE = "range", RangeSelector()
-    TOPK = "topk", TopKSelector()
-    ALL = "all", AllSelector()
+    RANDOM = "random"
+    """Uniformly random coordinates in each round, as in the LOSCAR-SGD paper."""
+    SWEEP = "sweep"
+    """One coordinate from each block of L adjacent ones, so that L rounds cover the model."""
+    RANGE = "range"
+    """Nearly equal contiguous ranges of the model, in turn."""
+    TOPK = "topk"
+    """The coordinates at which each worker's own update has the largest magnitudes, so that indices must be sent."""
+    ALL = "all"
+    """All coordinates, regardless of the requested count."""
 
-    _value_: str
-    selector: Selector
+    @property
+    def code(self) -> int:
+        """The number that identifies the selection on the wire, in checksums and in permutation keys.
 
-    def __new__(cls, name: str, selector: Selector = AllSelector()) -> SelectionKind:  # noqa: B008  (as in `WireDtype`)
-        kind = object.__new__(cls)
-        kind._value_, kind.selector = name, selector
-        return kind
+        The key for shuffling data uses 4, which is free because top-k selection needs no key.
+        """
+        return {"random": 1, "sweep": 2, "topk": 4, "all": 5, "range": 8}[self.value]
 
+    @property
+    def is_cyclic(self) -> bool:
+        """Whether each cycle of ⌈num_parameters / count⌉ rounds selects each coordinate exactly once."""
+        return self in (SelectionKind.SWEEP, SelectionKind.RANGE)
 
-TOP_K_SELECTIONS: Final = tuple(kind for kind in SelectionKind if kind.selector.is_top_k)
+    def max_coordinates_per_round(self, num_parameters: int, count: int) -> int:
+        """Return the size of the largest round if `count` coordinates are requested. The function is idempotent."""
+        if self is SelectionKind.ALL:
+            return num_parameters
+        return ceil_div(num_parameters, rounds_to_cover_model(num_parameters, count)) if self.is_cyclic else count
 
 
 def indexer_size(indexer: Indexer) -> int:
@@ -196,41 +123,53 @@ def select_indexer(kind: SelectionKind, seed: int, round: int, num_parameters: i
         ConfigError: If an argument is out of range.
     """
     _check_arguments(seed, round, num_parameters, count)
-    return kind.selector.indexer(seed, round, num_parameters, count)
+    length = ceil_div(num_parameters, count)
+    match kind:
+        case SelectionKind.RANDOM:
+            return np.sort(
+                permute(np.arange(count, dtype=np.int64), num_parameters, derive_key(seed, kind.code, round))
+            )
+        case SelectionKind.SWEEP:
+            coordinates = sweep_indices(range(ceil_div(num_parameters, length)), length, seed, round)
+            return coordinates[:-1] if coordinates[-1] >= num_parameters else coordinates
+        case SelectionKind.RANGE:
+            index = (round - 1) % length
+            return slice(num_parameters * index // length, num_parameters * (index + 1) // length)
+        case SelectionKind.TOPK | SelectionKind.ALL:
+            return slice(0, num_parameters)
 
 
-def select(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> Indices:
-    """Return the coordinates of a round as an ascending int64 array.
+def sweep_indices(blocks: range, block_size: int, seed: int, round: int) -> Indices:
+    """Return the one coordinate that a round of a sweep selects in each of the `blocks` of `block_size` coordinates.
 
-    Raises:
-        ConfigError: If an argument is out of range, or for top-k selection, which depends on a worker's values.
+    The first offset in a block is a keyed hash of the block's number, and each round advances it by one, so the result
+    needs no sorting. If the model's last block is incomplete, its coordinate may lie beyond the end of the model.
     """
-    if kind.selector.is_top_k:
-        raise ConfigError(f"selection {kind.value} depends on a worker's values: no seed yields it")
-    return as_indices(select_indexer(kind, seed, round, num_parameters, count))
-
-
-def selection_size(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> int:
-    """Return the number of coordinates that each worker sends in a round, without computing the selection.
-
-    Raises:
-        ConfigError: If an argument is out of range.
-    """
-    _check_arguments(seed, round, num_parameters, count)
-    return kind.selector.size(seed, round, num_parameters, count)
+    key = derive_key(seed, SelectionKind.SWEEP.code, 0)
+    coordinates = np.arange(blocks.start, blocks.stop, dtype=np.int64)
+    for start in range(0, len(blocks), CACHE_BLOCK_SIZE):
+        numbers = coordinates[start : start + CACHE_BLOCK_SIZE]
+        offsets = mix32(numbers.astype(np.uint32), key, 0, _SWEEP_HASH_BITS).astype(np.int64)
+        offsets *= block_size
+        offsets >>= _SWEEP_HASH_BITS
+        offsets += round % block_size
+        numbers -= offsets >= block_size  # This wraps the offset around without a slow division.
+        numbers *= block_size
+        numbers += offsets
+    return coordinates
 
 
 def selection_checksum(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> int:
     """Return a 32-bit checksum of the inputs that determine a round's coordinates, including the algorithm's version.
 
-    It is zlib's CRC-32 of the version and the selector's code as little-endian uint32, followed by `seed`, `round`,
+    It is zlib's CRC-32 of the version and the selection's code as little-endian uint32, followed by `seed`, `round`,
     `num_parameters` and `count` as uint64.
 
     Raises:
         ConfigError: If an argument is out of range.
     """
     _check_arguments(seed, round, num_parameters, count)
-    words = (SELECTION_ALGORITHM_VERSION, kind.selector.code, seed, round, num_parameters, count)
+    words = (SELECTION_ALGORITHM_VERSION, kind.code, seed, round, num_parameters, count)
     return zlib.crc32(struct.pack("<IIQQQQ", *words))
 
 
@@ -239,25 +178,6 @@ def coordinate_span(indexer: Indexer) -> tuple[int, int]:
     if isinstance(indexer, slice):
         return indexer.start, indexer.stop
     return int(indexer[0]), int(indexer[-1]) + 1
-
-
-def _sorted_sample(count: int, n: int, seed: int, purpose: int, number: int) -> NDArray[np.int64]:
-    """Return `count` distinct pseudo-random integers in [0, n), sorted: the start of a keyed permutation."""
-    if count == n:
-        return np.arange(n, dtype=np.int64)
-    images = permute(np.arange(count, dtype=np.int64), n, derive_key(seed, purpose, number))
-    if images.size >= n // _MAX_MASK_BYTES_PER_INDEX:
-        # Two to six times as fast as sorting, and still O(K) memory.
-        mask = np.zeros(n, dtype=np.bool_)
-        mask[images] = True
-        return np.flatnonzero(mask).astype(np.int64, copy=False)
-    if n <= 1 << 32:
-        # Sorting half as many bytes takes little more than half the time.
-        images32 = images.astype(np.uint32)
-        images32.sort()
-        return images32.astype(np.int64)
-    images.sort()
-    return images
 
 
 def _check_arguments(seed: int, round: int, num_parameters: int, count: int) -> None:

@@ -549,7 +549,7 @@ class WorkerStateMachine:
                 self.builder.on_contribution_included(record, open_round, commit.steps)
         # If a majority contributed to this round, it has committed the previous one, which is therefore durable.
         if 2 * open_round.min_contributors > commit.members:
-            sum_size = self.replica.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
+            sum_size = 0 if self.memory_policy.works_in_ranges else self.replica.vector.size
             self.contribution_log.prune(
                 run_round, self.replica.term_history, self.progress.term_start_s, self.progress.elapsed_s, sum_size
             )

@@ -148,7 +148,7 @@ class ServerProcess:
             self._event_log.record(effect, self.service.machine.terms.current)
         if isinstance(effect, fx.RunStarted):
             if (aggregator := self.service.machine.handler.aggregator) is not None:
-                log.debug("memory policy: %s", aggregator.memory_policy.describe())
+                log.debug("memory policy: %s", aggregator.memory_policy.name)
             self._report_ignored_options()
         if self._saver is not None:
             self._saver.request_save_if_end_is_at_risk()

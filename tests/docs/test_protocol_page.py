@@ -19,7 +19,7 @@ from loscar_core.protocol.messages import RECONNECT_REASONS
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.worker_identity import make_incarnation_id
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.selectors import SelectionKind, indexer_size
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
 
 PAGE = (ROOT / "proto" / "SPEC.md").read_text(encoding="utf-8")
@@ -50,7 +50,7 @@ def test_parts() -> None:
     for selection, round_, dimension, count, size, parts in table("Buckets"):
         kind = SelectionKind(selection.split("`")[1])
         plan = RoundPlan(int(round_), RoundKind.TRAIN, kind, int(count), WireDtype.INT8)
-        assert plan.size(1, int(dimension)) == int(size)
+        assert indexer_size(plan.indexer(1, int(dimension))) == int(size)
         assert " ".join(str(part.size) for part in plan.buckets(1, int(dimension))) == parts
 
 

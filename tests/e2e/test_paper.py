@@ -21,13 +21,14 @@ from numpy.typing import NDArray
 from paths import HARNESS
 from processes import Processes
 from safetensors.numpy import load_file
+from selections import select
 from tiny_task import Tiny
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from loscar.tasks import load_task
 from loscar.tasks.base import Task
 from loscar.tasks.partition import BatchIterator, partition
-from loscar_core.selection.selectors import SelectionKind, select
+from loscar_core.selection.selectors import SelectionKind
 
 ROUNDS = 20
 SEED = 5

@@ -20,6 +20,7 @@ import jsonschema
 import numpy as np
 import pseudo_terminal
 import pytest
+import selections
 from paths import HARNESS
 from processes import DEADLINE_S, Process, Processes, alive, descendants, kill_tree, token_flags, wait_until
 from safetensors.numpy import load_file
@@ -31,7 +32,7 @@ from loscar_cli.main import main
 from loscar_cli.run_dir.reader import read_json_lines, read_statuses, read_summary
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
-from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, selection_size
+from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
 
 SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"
 SUMMARY = (
@@ -145,7 +146,9 @@ def test_payload_bytes_are_counted_exactly(run: Run) -> None:
     saved = load_file(run.directory / "model.safetensors")
     d = sum(v.size for n, v in saved.items() if "running" not in n and "num" not in n)
     buffer_bytes = 4 * (32 + 4)  # The batch counter takes four values.
-    sizes = [selection_size(SelectionKind.SWEEP, 3, r, d, num_coordinates_for_density(0.2, d)) for r in range(1, 11)]
+    sizes = [
+        selections.select(SelectionKind.SWEEP, 3, r, d, num_coordinates_for_density(0.2, d)).size for r in range(1, 11)
+    ]
     possible_totals = {
         2 * (sum(sizes) + d) + buffer_bytes * rounds for rounds in range(5, 11)
     }  # A busy machine sends buffers in fewer rounds.

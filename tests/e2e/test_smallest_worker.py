@@ -13,10 +13,11 @@ import numpy as np
 import pytest
 import torch
 from processes import Processes, status_of, wait_until
+from selections import select
 
 import loscar
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.selection.selectors import SelectionKind, select
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.autotune import MAX_TRANSFER_STEPS_BY_DTYPE
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "smallest_worker.py"
@@ -64,7 +65,7 @@ def test_selection_matches_the_core(kind: SelectionKind) -> None:
     example_select = runpy.run_path(str(SCRIPT))["select"]
     for d, k in ((1, 1), (5, 2), (65, 16), (4810, 240), (70_000, 700)):
         for round_ in (1, 2, 7, 300):
-            actual = example_select(kind.selector.code, 42, round_, d, k)
+            actual = example_select(kind.code, 42, round_, d, k)
             assert np.array_equal(actual, select(kind, 42, round_, d, k)), (d, k, round_)
 
 

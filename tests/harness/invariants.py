@@ -14,6 +14,7 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.round_plan import RoundKind, ends_with_async_round
+from loscar_core.selection.selectors import as_indices
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import MemberState
@@ -108,7 +109,7 @@ class InvariantChecker:
             error = merged - replica.vector.astype(np.float64) - worker.progress + included
             for plan in [ancestor.plan for ancestor in node.chain() if ancestor.plan is not None]:
                 if plan.kind is RoundKind.FINAL:  # The global model replaced the local values here.
-                    error[:, plan.indices(engine.run.config.seed, merged.size)] = 0
+                    error[:, as_indices(plan.indexer(engine.run.config.seed, merged.size))] = 0
             worst = float(np.abs(error).max(1).min())
             scale = 1 + float(np.abs(worker.progress).max()) / 10
             assert worst <= self.tolerance * scale, (

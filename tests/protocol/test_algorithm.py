@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 from cluster import Cluster, make_cluster
 from scripted_server import ScriptedServer
+from selections import select
 from small_sizes import POLICY_SIZES
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.selection.selectors import SelectionKind, select
+from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_core.worker.effects import AggregateUpdate
 from loscar_proto.system.memory import allocate_file_backed
 
@@ -63,7 +64,7 @@ def last_round_indices(run: Cluster) -> np.ndarray:
     """Return the coordinates that the last round selected."""
     update = run.workers[0].history[-1]
     assert isinstance(update, AggregateUpdate)
-    return update.plan.indices(run.config.seed, run.layout.num_parameters)
+    return as_indices(update.plan.indexer(run.config.seed, run.layout.num_parameters))
 
 
 @pytest.mark.parametrize("density", [0.1, 0.4, 1.0])

@@ -18,7 +18,7 @@ from loscar_core.compression.index_coding import encode_indices
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
@@ -119,7 +119,7 @@ def selections() -> list[int]:
             plan = RoundPlan(round_, RoundKind.TRAIN, kind, count, WireDtype.INT8)
             results += [plan.checksum(42, dimension), *(bucket.stop for bucket in plan.buckets(42, dimension))]
             if not plan.is_top_k:
-                results.append(zlib.crc32(plan.indices(42, dimension).astype("<i8")))
+                results.append(zlib.crc32(as_indices(plan.indexer(42, dimension)).astype("<i8")))
     return [*results, *top_k(np.array([1, -3, 2, 3, 0], np.float32), 2).tolist()]
 
 

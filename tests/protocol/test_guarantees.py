@@ -31,7 +31,6 @@ from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.config import OuterStepMode
-from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
@@ -243,14 +242,12 @@ def test_guarantee_holds_only_with_its_mechanism(
 @pytest.mark.parametrize("policy", ["large", "very large"])
 @pytest.mark.parametrize("guarantee", MECHANISMS, ids=lambda function: function.__name__)
 def test_guarantee_holds_under_the_memory_policy(
-    guarantee: Callable[[int], None], policy: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+    guarantee: Callable[[int], None], policy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(globals(), "SIZES", POLICY_SIZES[policy])
     if guarantee is single_worker_matches_plain_training:
         # The run has only a few sweeps, so int4 in its final rounds would change the model by 4% of its training.
-        monkeypatch.setattr("loscar_core.protocol.model_size_policy.MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL", 8)
-        MemoryPolicy.for_model.cache_clear()  # Other tests use policies of the same size with the real limit.
-        request.addfinalizer(MemoryPolicy.for_model.cache_clear)
+        monkeypatch.setattr("loscar_core.protocol.round_plan.MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL", 8)
     guarantee(0)
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from loscar_core.errors import ConfigError
 from loscar_core.options import option
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_netem.link_spec import LinkSpec
 
 
@@ -25,5 +25,5 @@ class LoadTestOptions:
     server: str | None = option(None, "join URL or address of a fresh server; None starts a server")
 
     def __post_init__(self) -> None:
-        if self.selection in TOP_K_SELECTIONS:
+        if self.selection is SelectionKind.TOPK:
             raise ConfigError(f"--selection {self.selection.value}: synthetic workers have no changes to choose from")

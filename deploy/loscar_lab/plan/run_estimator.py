@@ -22,7 +22,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, resolve_num_coordinates
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan, SimulationResult
@@ -86,7 +86,7 @@ class ClusterScenario:
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
 
     def __post_init__(self) -> None:
-        if self.config.selection in TOP_K_SELECTIONS:
+        if self.config.selection is SelectionKind.TOPK:
             raise ConfigError(f"--selection {self.config.selection.value} cannot be planned: use sweep, random or all")
 
     @property
@@ -232,7 +232,7 @@ class RunEstimate:
         if policy.spills_to_disk:  # The excess of pending values goes to disk.
             pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d)
         worker = (
-            (8 if policy.keeps_unconfirmed_sum else 4) * d
+            (4 if policy.works_in_ranges else 8) * d
             + 36 * k
             + round(4 * pending_values)
             + 3 * self.payload

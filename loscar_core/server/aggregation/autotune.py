@@ -19,7 +19,7 @@ from collections.abc import Collection
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.protocol.model_size_policy import PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MemoryPolicy
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_num_coordinates
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
@@ -299,7 +299,7 @@ class AutoTuner:
             self.wire_dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
 
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
-        is_prefetch_limited = self._policy.limits_prefetch and self._tunes_density
+        is_prefetch_limited = self._policy.works_in_ranges and self._tunes_density
         min_sweep_s = (MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS) * (step_s or 0.0)
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
@@ -317,7 +317,7 @@ class AutoTuner:
 
     def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""
-        fraction = MAX_OVERHEAD_FRACTION_LARGE_MODEL if self._policy.limits_prefetch else MAX_OVERHEAD_FRACTION
+        fraction = MAX_OVERHEAD_FRACTION_LARGE_MODEL if self._policy.works_in_ranges else MAX_OVERHEAD_FRACTION
         for_overhead_s = statistics.median([speed.overhead_s for speed in speeds] or [0.0]) / fraction
         for_longest_sweep_s = MAX_SWEEP_STEPS * step_s * self.count / self._num_parameters
         return max(MIN_ROUND_INTERVAL_S, min(for_overhead_s, for_longest_sweep_s))
@@ -334,7 +334,7 @@ class AutoTuner:
             # Smaller rounds save memory. Use them if the sweep has time to spare, or if their round trips cost little.
             spare = (min_sweep_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S) / HYSTERESIS_FACTOR
             cheap = model_s / max(rtt_s / MAX_LATENCY_FRACTION, MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR)
-            affordable = max(spare, min(cheap, self._policy.busy_link_sweep_length))
+            affordable = max(spare, min(cheap, PREFERRED_SWEEP_LENGTH_LARGE_MODEL))
             length = max(length, min(self._policy.preferred_sweep_length, affordable))
         length = min(MAX_SWEEP_LENGTH, max(self._policy.min_sweep_length, length))
         if not _is_within(length / self.sweep_length, HYSTERESIS_FACTOR):

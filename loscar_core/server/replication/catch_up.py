@@ -64,7 +64,7 @@ class CatchUpSender:
         self._members = aggregator.members
         self._limits = aggregator.limits
         self._sizes = aggregator.limits.sizes
-        self._avoids_snapshots = aggregator.memory_policy.avoids_snapshots
+        self._avoids_snapshots = aggregator.memory_policy.spills_to_disk
         self._min_batch_size = min(self._sizes.min_snapshot_chunk_size, self._sizes.snapshot_chunk_size)
         self._num_values = aggregator.replica.vector.size + aggregator.replica.buffers.size
 

@@ -27,7 +27,7 @@ from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, Indexer, SelectionKind, indexer_size
+from loscar_core.selection.selectors import Indexer, SelectionKind, indexer_size
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.rare_rows import Progress
@@ -73,7 +73,7 @@ def straggler_unsupported_reason(aggregator: SyncAggregator) -> str | None:
     config = aggregator.config
     if config.has_fixed_sync_schedule:
         return "fixed local or overlap steps ask for rounds in which all workers take part"
-    if config.selection in TOP_K_SELECTIONS:
+    if config.selection is SelectionKind.TOPK:
         return "top-k rounds cover only the coordinates that their own workers select"
     return None
 
@@ -100,7 +100,7 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
         return None
     slowest = members[-1]
     latency_s, num_samples = slowest.stats.recent_latency_s, slowest.stats.rounds_contributed
-    if aggregator.memory_policy.avoids_snapshots and slowest not in aggregator.late_members:
+    if aggregator.memory_policy.spills_to_disk and slowest not in aggregator.late_members:
         # A wrong demotion costs a replica and a full snapshot, so a brief slowdown must not cause one.
         latency_s = min(latency_s, slowest.stats.latency_s)
         num_samples = min(num_samples, slowest.stats.num_latency_samples)

@@ -30,7 +30,7 @@ from loscar_proto.convert.reflection import (
     check_duration,
 )
 
-_SELECTIONS_BY_CODE = {kind.selector.code: kind for kind in SelectionKind}
+_SELECTIONS_BY_CODE = {kind.code: kind for kind in SelectionKind}
 MAX_BUCKET_MASK_BYTES = 1 << 16
 MAX_TENSORS = 1 << 16
 MAX_TENSOR_NDIM = 64
@@ -136,7 +136,7 @@ def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
     return pb.Plan(
         round=plan.round if include_round else 0,
         kind=enum_to_pb(plan.kind),
-        selection=plan.selection.selector.code,
+        selection=plan.selection.code,
         count=plan.count,
         wire_dtype=plan.wire_dtype.value,
     )
@@ -310,7 +310,7 @@ CONVERTER = DataclassConverter(
         RunConfig: (config_to_pb, config_from_pb),
         DataAssignment: (assignment_to_pb, assignment_from_pb),
         tuple[SampleRange, ...]: (ranges_to_pb, ranges_from_pb),
-        SelectionKind: (lambda kind: kind.selector.code, selection_from_pb),
+        SelectionKind: (lambda kind: kind.code, selection_from_pb),
         dict[bytes, InclusionEntry]: (lambda table: inclusion_to_pb(table) if table else None, inclusion_from_pb),
     },
     field_readers={

@@ -61,6 +61,14 @@ def test_allocating_another_size_releases_free_arrays() -> None:
     assert pool.allocate(0).size == 0
 
 
+def test_array_of_an_earlier_size_is_not_kept() -> None:
+    pool = ArrayPool()
+    earlier = pool.allocate(2 * ArrayPool.min_pooled_size)
+    current = pool.allocate(ArrayPool.min_pooled_size)
+    del earlier, current
+    assert len(pool._free_arrays) == 1
+
+
 class NanFilledPool(ArrayPool):
     """A pool that fills released and newly allocated arrays with NaN, to expose reads of stale memory."""
 

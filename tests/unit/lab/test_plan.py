@@ -20,7 +20,6 @@ from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import WireDtype, encode
-from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
@@ -143,7 +142,7 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
     """In the worst case, all contributions wait for the contribution from the lowest slot."""
     dimension, workers, count = 2_000_000, 5, 500_000
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.SWEEP, count, wire_dtype)
-    payloads = [encode(np.ones(p.size, np.float32), wire_dtype) for p in make_buckets(plan.size(0, dimension))]
+    payloads = [encode(np.ones(p.size, np.float32), wire_dtype) for p in plan.buckets(0, dimension)]
     tracemalloc.start()
     try:
         replica = GlobalModelReplica.initial(np.zeros(dimension, np.float32), np.empty(0, np.float32))

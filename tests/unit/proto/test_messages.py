@@ -38,7 +38,7 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.selectors import SelectionKind, indexer_size
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
@@ -496,7 +496,7 @@ def test_other_selections_and_buffers_stay_within_size_budget(kind: SelectionKin
     run = MeteredRun(config, workers, dimension, num_buffer_values, late)
     plan = run.round()
     extra = 64 + math.ceil(workers / 8)
-    size = plan.size(config.seed, dimension)
+    size = indexer_size(plan.indexer(config.seed, dimension))
     for bucket, count in ((0, size), (1, num_buffer_values)):
         limit = 1.01 * 4 * count + extra
         assert all(4 * count < run.up[slot, bucket] <= limit for slot in range(workers))

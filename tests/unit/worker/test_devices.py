@@ -23,7 +23,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.selectors import SelectionKind, as_indices
 
 pytestmark = pytest.mark.timeout(150)
 
@@ -146,7 +146,7 @@ def test_select_finds_the_coordinates_of_the_plan(kind: SelectionKind, device: s
     ):
         plan = RoundPlan(3, RoundKind.TRAIN, kind, size if kind is SelectionKind.ALL else size // 9, WireDtype.FLOAT32)
         selected = flat_model.select(plan.indexer(5, size))
-        expected = plain_vector(module)[start : start + size][plan.indices(5, size)]
+        expected = plain_vector(module)[start : start + size][as_indices(plan.indexer(5, size))]
         assert selected.size == expected.size
         assert np.array_equal(flat_model.gather(selected).values(), expected)
 

@@ -6,7 +6,7 @@ import sys
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.state_machine import ServerStateMachine
@@ -153,6 +154,11 @@ def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
                 values = encode(rng.standard_normal(bucket.size, np.float32), WireDtype.INT4)
                 driver.send(peer, driver.contribution(bucket=bucket.index, values=values))
     assert driver.round == 1
+
+
+def test_memory_policy_has_at_most_eight_fields() -> None:
+    """Each field doubles the code paths that depend on a model's size."""
+    assert len(fields(MemoryPolicy)) <= 8
 
 
 def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> None:

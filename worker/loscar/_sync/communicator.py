@@ -109,6 +109,7 @@ class Communicator:
         self.mailbox = Mailbox(condition)
         self.status = make_status(engine)
         self.array_pool = engine.array_pool
+        self.memory_policy = engine.memory_policy
         self.progress_source = self
         self._engine = engine
         self._flat_model = flat_model
@@ -437,7 +438,7 @@ class Communicator:
         is_delay_corrected = self.method == LoscarSgd() and result.plan.kind is not RoundKind.FINAL
         is_quantized_range = isinstance(result.indices, slice) and result.aggregate.dtype.itemsize <= 1
         # A low-precision model moves by the difference of two rounded values, which the payloads do not show.
-        is_worthwhile = engine.memory_policy.merges_from_payloads and not engine.builder.rounder.is_needed
+        is_worthwhile = self.memory_policy.works_in_ranges and not engine.builder.rounder.is_needed
         return is_delay_corrected and is_quantized_range and is_worthwhile
 
     def _compute_merge(self, result: AggregateUpdate) -> Merge | None:

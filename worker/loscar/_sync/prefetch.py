@@ -34,7 +34,7 @@ def can_prefetch(plan: RoundPlan) -> bool:
 
     Such a copy lacks the aggregates of the rounds in between, so consecutive rounds must select different coordinates.
     """
-    return not plan.kind.ends_training and plan.selection.selector.is_cyclic
+    return not plan.kind.ends_training and plan.selection.is_cyclic
 
 
 @lru_cache(maxsize=64)
@@ -219,7 +219,7 @@ class Prefetcher:
         plan = canonical_round_plan(announcement.plan, self._num_parameters)
         missed_plans = [missed.plan for missed in self._missed_updates]
         is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in missed_plans)
-        copies = staged.values.copy()  # The training thread may remove entries at any time.
+        copies = staged.values.copy()  # The training thread may remove the entries at any time.
         if is_outdated or plan not in copies:
             return
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
@@ -234,16 +234,13 @@ class Prefetcher:
 
     def _request_copies(self, plan: RoundPlan) -> None:
         """Ask the training thread to copy the parameters of the open round, if still needed, and of upcoming rounds."""
-        engine = self._engine
         num_parameters = self._num_parameters
-        rounds_ahead = self._rate.rounds_to_prefetch
-        limits_prefetch = engine.memory_policy.limits_prefetch
-        if limits_prefetch:
-            rounds_ahead = min(
-                rounds_ahead, int(MAX_COPY_FRACTION_PER_STEP * rounds_to_cover_model(num_parameters, plan.count))
-            )
-        first = 1 if self._awaiting_copy is None else 0
-        plans = [canonical_round_plan(plan, num_parameters, offset) for offset in range(first, rounds_ahead + 1)]
+        offsets = range(1 if self._awaiting_copy is None else 0, self._rate.rounds_to_prefetch + 1)
+        is_limited = self._engine.memory_policy.works_in_ranges
+        if is_limited:  # If rounds are frequent enough to reach the limit, the open round does not wait for its copy.
+            limit = int(MAX_COPY_FRACTION_PER_STEP * rounds_to_cover_model(num_parameters, plan.count))
+            offsets = range(offsets.start, min(offsets.stop, limit + 1))[-limit:]
+        plans = [canonical_round_plan(plan, num_parameters, offset) for offset in offsets]
         self.prefetch_requests = {key: self.prepare_selection(key) for key in plans}
-        if limits_prefetch:  # Otherwise the selections of a full sweep stay cached.
+        if is_limited:  # Otherwise the selections of a full sweep stay cached.
             self._selections = dict(self.prefetch_requests)

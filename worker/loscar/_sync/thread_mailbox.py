@@ -63,7 +63,7 @@ class StagedValues:
 
     Attributes:
         values: The copies, keyed by the earliest round with the same coordinates. An entry is None once it was sent.
-            The training thread removes entries that it is about to copy again.
+            The training thread may remove all entries before it makes new copies.
         buffers: The model's buffers, float32.
         num_merged: Number of updates that the model had merged when copying began.
         steps: Total number of optimizer steps taken.

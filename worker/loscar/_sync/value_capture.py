@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import islice
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
@@ -88,9 +87,8 @@ class ValueCapturer:
         def is_past_deadline() -> bool:
             return self._stats.clock() >= self._deadline_s
 
-        # Reuse the memory of the copies that no round has taken. Only the next round may need its copy meanwhile.
-        for plan in self._copies.keys() - islice(requests, 1):
-            del self._copies[plan]
+        if len(requests) > 1 and self._communicator.memory_policy.works_in_ranges:
+            self._copies.clear()  # Reuse the memory of the copies that no round has taken.
         self._copies = {}
         for plan, selection in requests.items():
             if self._copies and is_past_deadline():

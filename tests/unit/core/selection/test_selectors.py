@@ -1,4 +1,4 @@
-"""Tests of the selection kinds, their checksums, top-k, unions, and the test vectors in proto/SPEC.md."""
+"""Tests of the selection kinds, their checksums, top-k, and the test vectors in proto/SPEC.md."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
+from selections import select
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, NonFiniteError
@@ -22,14 +23,12 @@ from loscar_core.selection.permutation import derive_key, permute
 from loscar_core.selection.selectors import (
     SelectionKind,
     as_indices,
-    indexer_size,
     num_coordinates_for_density,
     rounds_to_cover_model,
-    select,
+    select_indexer,
     selection_checksum,
-    selection_size,
+    sweep_indices,
 )
-from loscar_core.selection.sweep import sweep_indices
 from loscar_core.selection.topk import top_k
 
 DOCUMENT = Path(__file__).resolve().parents[4] / "proto" / "SPEC.md"
@@ -69,9 +68,9 @@ def test_dimension_out_of_range(dimension: int) -> None:
 @given(kind=st.sampled_from(SHARED_KINDS), density=st.floats(1e-6, 1), dimension=st.integers(1, 10_000))
 def test_effective_count_matches_the_selection_size(kind: SelectionKind, density: float, dimension: int) -> None:
     requested = num_coordinates_for_density(density, dimension)
-    count = kind.selector.max_coordinates_per_round(dimension, requested)
-    assert count == kind.selector.max_coordinates_per_round(dimension, count)
-    sizes = {selection_size(kind, 1, round_, dimension, count) for round_ in range(1, 5)}
+    count = kind.max_coordinates_per_round(dimension, requested)
+    assert count == kind.max_coordinates_per_round(dimension, count)
+    sizes = {select(kind, 1, round_, dimension, count).size for round_ in range(1, 5)}
     assert count - 1 <= min(sizes) <= max(sizes) <= count
     if kind in (SelectionKind.SWEEP, SelectionKind.RANGE):
         assert count <= requested
@@ -80,7 +79,7 @@ def test_effective_count_matches_the_selection_size(kind: SelectionKind, density
 @pytest.mark.parametrize("density", [0.5, 0.25, 0.2, 0.1, 0.05, 0.01])
 def test_sweep_achieves_common_densities_for_any_model_size(density: float) -> None:
     for dimension in range(1000, 1100):
-        count = SelectionKind.SWEEP.selector.max_coordinates_per_round(
+        count = SelectionKind.SWEEP.max_coordinates_per_round(
             dimension, num_coordinates_for_density(density, dimension)
         )
         assert abs(count - density * dimension) < 1
@@ -91,14 +90,11 @@ def test_sweep_achieves_common_densities_for_any_model_size(density: float) -> N
 
 @settings(max_examples=60, deadline=None)
 @given(kind=st.sampled_from(SHARED_KINDS), seed=st.integers(0, MAX64), round=st.integers(1, MAX64), shape=shapes())
-def test_selection_is_sorted_in_range_and_of_the_announced_size(
-    kind: SelectionKind, seed: int, round: int, shape: tuple[int, int]
-) -> None:
+def test_selection_is_sorted_and_in_range(kind: SelectionKind, seed: int, round: int, shape: tuple[int, int]) -> None:
     dimension, count = shape
     selected = select(kind, seed, round, dimension, count)
     assert selected.dtype == np.int64
     assert selected.ndim == 1
-    assert selected.size == selection_size(kind, seed, round, dimension, count)
     assert selected.size > 0
     assert selected[0] >= 0
     assert selected[-1] < dimension
@@ -129,15 +125,9 @@ def test_selection_is_sorted_in_range_and_of_the_announced_size(
 def test_arguments_out_of_range(
     kind: SelectionKind, seed: int, round: int, dimension: int, count: int, word: str
 ) -> None:
-    for function in (select, selection_size, selection_checksum):
+    for function in (select_indexer, selection_checksum):
         with pytest.raises(ConfigError, match=word):
             function(kind, seed, round, dimension, count)
-
-
-def test_topk_cannot_be_selected_from_a_seed() -> None:
-    with pytest.raises(ConfigError, match="topk"):
-        select(SelectionKind.TOPK, 1, 1, 10, 2)
-    assert selection_size(SelectionKind.TOPK, 1, 1, 10, 2) == 2
 
 
 @pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
@@ -351,17 +341,9 @@ def test_plans_with_the_same_selection_share_cached_indices() -> None:
     """A process that simulates many workers computes each selection only once."""
     plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, WireDtype.FLOAT32)
     again = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, WireDtype.BFLOAT16)
-    first = plan.indices(7, 1000)
-    assert again.indices(7, 1000) is first
+    first = plan.indexer(7, 1000)
+    assert isinstance(first, np.ndarray)
+    assert again.indexer(7, 1000) is first
     np.testing.assert_array_equal(first, select(SelectionKind.RANDOM, 7, 3, 1000, 50))
-    assert not np.array_equal(plan.indices(8, 1000), first)
-    assert not np.array_equal(replace(plan, round=4).indices(7, 1000), first)
-
-
-@pytest.mark.parametrize("kind", [SelectionKind.ALL, SelectionKind.RANGE, SelectionKind.RANDOM])
-def test_indexer_selects_the_same_coordinates_as_indices(kind: SelectionKind) -> None:
-    plan = RoundPlan(3, RoundKind.TRAIN, kind, 1000 if kind is SelectionKind.ALL else 300, WireDtype.FLOAT32)
-    indexer = plan.indexer(5, 1000)
-    assert isinstance(indexer, slice) == (kind is not SelectionKind.RANDOM)
-    np.testing.assert_array_equal(as_indices(indexer), plan.indices(5, 1000))
-    assert indexer_size(indexer) == plan.size(5, 1000)
+    assert not np.array_equal(as_indices(plan.indexer(8, 1000)), first)
+    assert not np.array_equal(as_indices(replace(plan, round=4).indexer(7, 1000)), first)
