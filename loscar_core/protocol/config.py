@@ -75,6 +75,8 @@ class RunConfig:
         overlap_steps: Steps from an update to its merge (Q). With 0, rounds block; with None, it is merged on arrival.
         split_work: Whether all workers run the same loop, and each computes only some of its micro-batches.
         name: Name of the run as the user gave it; empty if the run has only an ID.
+        start_id: A random number from the server on which the run started. A server that has lost its state can start
+            a run again under the same name, and this number tells the replicas of the two apart.
         generation: Increases with each rollback or extension of the run. A state of an earlier generation never
             replaces one of a later generation, even if it has more rounds.
         generation_round: Round of the state from which this generation started.
@@ -143,6 +145,7 @@ class RunConfig:
     seed: int = option(0, "seed for selections, model initialization and data order", "N", minimum=0, maximum=MAX_SEED)
     shard: Shard = option(Shard(), "serve range K of N ranges of the model, counted from 0", "K/N", parse=parse_shard)
     name: str = ""
+    start_id: int = 0
     generation: int = 0
     generation_round: int = 0
 

@@ -186,16 +186,6 @@ class GlobalModelReplica:
             return self.position.round > 0 or self.position == position
         return position.round <= self.position.round and self.term_history.term_of(position.round) == position.term
 
-    def descends_from(self, position: Position, digest: int) -> bool:
-        """Return whether this model is, or once was, at `position` with the checksum `digest`.
-
-        If the history no longer has the digest of that position, only the term of its round is compared.
-        """
-        known_digest = self.digest_at_position(position)
-        if known_digest is not None:
-            return known_digest == digest
-        return position.round < self.position.round and self.term_history.term_of(position.round) == position.term
-
     def next_digest(self, plan: RoundPlan, indexer: Indexer, values: Floats, buffers: Floats | None) -> int:
         """Return the model's chained checksum after a round writes `values` at the coordinates `indexer`.
 

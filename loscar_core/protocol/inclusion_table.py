@@ -111,17 +111,9 @@ class InclusionTable:
         self._apply_pending()
         return self._entries.get(incarnation, InclusionEntry())
 
-    def entries_for_worker(self, incarnation: bytes) -> dict[bytes, InclusionEntry]:
-        """Return the entries of all incarnations of the worker that owns `incarnation`."""
-        self._apply_pending()
-        worker_id = worker_id_of(incarnation)
-        return {i: entry for i, entry in self._entries.items() if worker_id_of(i) == worker_id}
-
     def latest_for_worker(self, incarnation: bytes) -> InclusionEntry:
         """Return the latest entry of the worker that owns `incarnation`; round 0 if unknown."""
-        return max(
-            self.entries_for_worker(incarnation).values(), key=lambda entry: entry.sort_key, default=InclusionEntry()
-        )
+        return self.latest_by_worker().get(worker_id_of(incarnation), InclusionEntry())
 
     def knows_if_included(self, incarnation: bytes, round_: int) -> bool:
         """Return whether the table can tell if `round_` averaged an update of the worker process `incarnation`.
@@ -130,16 +122,6 @@ class InclusionTable:
         """
         self._apply_pending()
         return incarnation in self._entries or round_ > self.entry_for(EVICTED_ENTRIES_KEY).round
-
-    def workers_last_included_in(self, round_: int) -> dict[bytes, bytes]:
-        """Return the incarnations whose last included contribution was to round `round_`, by worker ID.
-
-        Stragglers' asynchronous updates do not count.
-        """
-        self._apply_pending()
-        return {
-            worker_id_of(i): i for i, entry in self._entries.items() if entry.round == round_ and not entry.async_round
-        }
 
     def latest_by_worker(self) -> dict[bytes, InclusionEntry]:
         """Return each worker's last averaged update among all of its processes, by worker ID."""

@@ -121,12 +121,7 @@ class Hello:
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
         partial_snapshot: The snapshot transfer that was interrupted when the last stream broke, if any.
         shard: The shard that the worker expects this server to be.
-        secret: Proves that the worker owns its incarnation. Without one, any process can claim the incarnation and
-            name.
-        previous_checksum: `vector_checksum` before the replica's last round, or None if unknown.
         config: The run's configuration as the worker knows it; None if it has no replica.
-        elapsed_s: Run time in seconds as the worker knows it.
-        inclusion: The last update that the global model includes from each process of this worker.
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
     """
 
@@ -146,11 +141,7 @@ class Hello:
     any_run: bool = False
     partial_snapshot: PartialSnapshot | None = None
     shard: Shard = Shard()
-    secret: bytes = b""
-    previous_checksum: int | None = None
     config: RunConfig | None = None
-    elapsed_s: float = 0.0
-    inclusion: dict[bytes, InclusionEntry] = field(default_factory=dict)
     is_bandwidth_limited: bool = False
 
     @property
@@ -158,9 +149,19 @@ class Hello:
         """Whether the worker has a copy of the run's global model, even if that is only the initial model."""
         return self.position.term > 0 and self.digest != 0
 
-    def is_from_before_restart(self, config: RunConfig) -> bool:
-        """Return whether the worker's state is from before the run was last rolled back or continued past its end."""
-        return self.config is not None and self.config.generation < config.generation
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the worker knows that its replica differs from the global model, which it marks in its digest."""
+        return bool(self.recent_rounds) and self.recent_rounds[-1].digest != self.digest
+
+    @property
+    def generation(self) -> int:
+        """The `RunConfig.generation` of the worker's replica."""
+        return 0 if self.config is None else self.config.generation
+
+    def is_from_another_start(self, config: RunConfig) -> bool:
+        """Return whether the worker's replica has rounds of a run that shares only its name with that of `config`."""
+        return self.position.round > 0 and self.config is not None and self.config.start_id != config.start_id
 
     def without_state(self) -> Hello:
         """Return this hello as if the worker had no replica, but still knew the run's term."""

@@ -72,11 +72,3 @@ class TermHistory:
             if self.term_of(first) != other.term_of(first):
                 return first - 1
         return limit
-
-
-TERM_CONFIRMATION_S = 120.0
-"""Seconds of run time after which a term is confirmed.
-
-Until then, the term's rounds may be abandoned in favor of a conflicting replica, and workers keep what they need to
-undo them.
-"""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from loscar_core.protocol.messages import LogMessage
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.phases.base import ServerState
 
@@ -28,9 +27,7 @@ def warn_about_batches(server: ServerState, member: Member) -> None:
     )
     unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
     if unwarned:
-        server.warn(text)
-    for recipient in unwarned:
-        server.send(recipient, LogMessage(text))
+        server.warn(text, *unwarned)
 
 
 def _list_names(members: Sequence[Member]) -> str:

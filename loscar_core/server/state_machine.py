@@ -34,7 +34,6 @@ from loscar_core.protocol.messages import (
     Hello,
     Leave,
     LeaveReason,
-    LogMessage,
     Ready,
     ResyncRequest,
     SnapshotChunk,
@@ -83,7 +82,7 @@ class ServerStateMachine(ServerState):
         self.config.check_can_resume(saved.config)
         self.run_id = saved.run_id
         self.layout = saved.layout
-        self.terms = TermTracker(self.limits, saved.term)
+        self.terms = TermTracker(saved.term)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
         self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches)
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
@@ -125,6 +124,13 @@ class ServerStateMachine(ServerState):
     def current_round(self) -> RoundAccumulator | None:
         return None if self.handler.aggregator is None else self.handler.aggregator.open_round
 
+    @property
+    def end_reasons(self) -> tuple[str, str]:
+        """Why the run has finished, and why it was asked to stop if it has not finished yet. Either may be empty."""
+        if self.phase is ServerPhase.FINISHED:
+            return self.ending.stop_reason or "", ""
+        return "", "" if self.ending.stop_request is None else self.ending.stop_request.reason
+
     def iter_saved_state(
         self, vector_out: Floats | None = None, residual_out: Floats | None = None
     ) -> Iterator[SavedState | None]:
@@ -144,6 +150,7 @@ class ServerStateMachine(ServerState):
         replica, residual = yield from aggregator.copy_incrementally(vector_out, residual_out)
         if self.handler.aggregator is aggregator:
             is_finished = self.phase is ServerPhase.FINISHED
+            finish_reason, pending_stop_reason = self.end_reasons
             yield SavedState(
                 run_id=self.run_id,
                 term=self.terms.current,
@@ -152,12 +159,10 @@ class ServerStateMachine(ServerState):
                 replica=replica,
                 residual=residual if aggregator.needs_to_save_residual else None,
                 elapsed_s=max(0.0, self.handler.elapsed_s(self.now)),
-                finish_reason=(self.ending.stop_reason or "") if is_finished else "",
+                finish_reason=finish_reason,
                 residual_lost_round=aggregator.residual_lost_round,
                 data=self.data_dispatcher.export_state(),
-                pending_stop_reason=""
-                if is_finished or self.ending.stop_request is None
-                else self.ending.stop_request.reason,
+                pending_stop_reason=pending_stop_reason,
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
                 micro_batches=self.micro_batches.ledger if is_finished else self.micro_batches.ledger_at(replica.steps),
@@ -299,14 +304,12 @@ class ServerStateMachine(ServerState):
             self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps)
             committed_round = self.handler.aggregator.aggregator_for(member).replica.position.round
         has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
-        member.stats.record_heartbeat(heartbeat, committed_round, self.now)
+        member.stats.record_heartbeat(heartbeat, committed_round)
         if has_new_fingerprint:
             warn_about_batches(self, member)
-        # Earlier reports may precede a rollback.
-        if self.phase is ServerPhase.RUNNING and self.replica is not None and not is_discarded:
-            self.step_counter.on_report(
-                member.stats.speed.steps, self.replica.steps, self.config.max_steps, self.limits.heartbeat_s, self.now
-            )
+        # Before a worker has caught up, its count may precede a rollback.
+        if self.phase is ServerPhase.RUNNING and member.replication.snapshot_acked and not is_discarded:
+            self.reported_steps = max(self.reported_steps, report.run_steps)
         # A straggler has round numbers of its own, so it is sent the run's round separately.
         run_round = self.replica.position.round if member.straggler_aggregator and self.replica else 0
         data = tuple(
@@ -330,21 +333,15 @@ class ServerStateMachine(ServerState):
         """Stop the run if the member may ask for that, or if it only reports an end that was decided otherwise."""
         max_steps = self.config.max_steps
         has_reached_limit = max_steps is not None and member.stats.report.run_steps >= max_steps
-        if member.caller.may_stop or self.ending.stop_reason is not None or has_reached_limit:
+        was_accepted_elsewhere = request.relayed and (self.terms.current > 1 or self.config.shard.index > 0)
+        if member.caller.may_stop or self.ending.stop_reason is not None or has_reached_limit or was_accepted_elsewhere:
             member.stop_acked = True
             if self.ending.stop_reason is None and member.caller.address:
                 self.log(f"worker {member.name} ({member.caller}) asked to stop the run")
             self._stop(request.reason)
-        elif request.relayed and (self.terms.current > 1 or self.config.shard.index > 0):
-            # A previous server may have accepted the request, but one worker's report is not enough.
-            member.stop_acked = True
-            workers = self.members.workers()
-            if 2 * sum(worker.stop_acked for worker in workers) >= len(workers):
-                self._stop(request.reason)
         elif member.should_warn_once(OneTimeWarning.STOP_DENIED):
             text = f"worker {member.name} ({member.caller}) asked to stop the run, but its join URL does not allow that"
-            self.warn(text)
-            self.send(member, LogMessage(text))
+            self.warn(text, member)
 
     def _check_term_of(self, message: WorkerMessage) -> None:
         """Reject a message whose term is missing or later than any term that this server knows."""
@@ -364,19 +361,20 @@ class ServerStateMachine(ServerState):
         # repeats the slot that a server has given it.
         is_first_join = hello.term == 0 and self.config.shard.index == 0
         hello = self.members.admit(hello, self.now, insists_on_slot=is_first_join)
-        if (hello.run_id and hello.run_id != self.run_id) or hello.is_from_before_restart(self.config):
+        if self.ending.shutdown_reason is not None:
+            raise RoundMismatchError(self.ending.shutdown_reason)
+        if (hello.run_id and hello.run_id != self.run_id) or self.must_discard(hello):
             hello = hello.as_new_worker()
         full_hello = hello
         if self.handler.is_straggler_replica(hello):
             hello = hello.without_state()
-        must_yield = self._must_yield_to(hello)
+        must_yield = self.handler.should_adopt_worker_replica(full_hello)
+        if self.has_committed_model and not must_yield:
+            self.check_same_start(full_hello)
+            self._reject_if_server_is_stale(hello)
         self._supersede(hello)
         if must_yield:
             self._recover()
-            for member in list(self.members.by_peer.values()):  # They rejoin with reports of their replicas.
-                self.dismiss(
-                    member, LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting model of this run"
-                )
         if self.layout is None:
             self.layout = hello.layout
         if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.handler.aggregator is not None:
@@ -388,13 +386,9 @@ class ServerStateMachine(ServerState):
         if was_included or member.stats.last_contribution_s > 0:
             member.is_contributing = True
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
-        starts_recovery = hello.position.round > 0 and not self.has_committed_model and not self.handler.is_recovering
-        if starts_recovery:
-            self._recover()
         self.send_welcome(member)
         self._warn_about_buffers(member)
-        if not starts_recovery:
-            self.handler.on_member_joined(member, full_hello)
+        self.handler.on_member_joined(member, full_hello)
         self._advance()
 
     def _warn_about_buffers(self, member: Member) -> None:
@@ -409,8 +403,7 @@ class ServerStateMachine(ServerState):
                     f"worker {member.name}: {first}{more}. Each worker keeps its own values. If the model's output "
                     "depends on such buffers, name them in `extra_buffers` of loscar.join or loscar.attach"
                 )
-                self.warn(text)
-                self.send(member, LogMessage(text))
+                self.warn(text, member)
                 return
 
     def _check_run(self, hello: Hello) -> None:
@@ -448,25 +441,14 @@ class ServerStateMachine(ServerState):
                 ) from None
             raise
 
-    def _must_yield_to(self, hello: Hello) -> bool:
-        """Return whether a joining worker's model replaces the server's. Raise if the worker must be rejected."""
-        if self.ending.shutdown_reason is not None:
-            raise RoundMismatchError(self.ending.shutdown_reason)
-        self.terms.check(hello)
-        if self.handler.should_adopt_worker_replica(hello):
-            return True
-        if self.has_committed_model:
-            self._reject_if_server_is_stale(hello)
-        return False
-
     def _reject_if_server_is_stale(self, hello: Hello) -> None:
-        """Reject a worker that knows a later term, and step down if that term is confirmed."""
+        """Reject a worker that knows a later term, and step down if no other worker is connected."""
         is_alone = not self.members.by_peer
         no_workers = is_alone and self.phase is not ServerPhase.FINISHED
         reason = self.terms.stale_reason(hello, self.replica, no_workers=no_workers)
         if reason is None:
             return
-        if is_alone and self.terms.confirm_later_term(hello, self.replica, self.now):
+        if is_alone:
             self.ending.shutdown_reason = reason
             self.effects.append(fx.SteppedDown(reason))
         raise RoundMismatchError(reason)
@@ -484,11 +466,18 @@ class ServerStateMachine(ServerState):
         self.effects.append(fx.CloseStream(previous.peer, error=SupersededError(text)))
 
     def _recover(self) -> None:
-        """Abandon the run that this server has started, and recover the run that the workers hold."""
+        """Abandon this server's global model, if it has one, and recover the run that the workers hold."""
         self.log("the workers hold this run's model; recovering it")
-        abandoned = self.handler.abandon_replica()
+        abandoned = None if self.replica is None else self.replica.position
+        if abandoned is not None:
+            self.terms.retire_current_term()
         self.enter_phase(ServerPhase.RECOVERING)
         self._switch_handler(Recovery(self, is_recovering=True, abandoned=abandoned))
+        if abandoned is not None and abandoned.round > 0:
+            for member in list(self.members.by_peer.values()):  # They rejoin with reports of their replicas.
+                self.dismiss(
+                    member, LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting model of this run"
+                )
 
     def _stop(self, reason: str) -> None:
         if self.ending.stop_reason is None:

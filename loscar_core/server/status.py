@@ -10,7 +10,7 @@ The name of a field gives its unit: `_s` is seconds, `_ago_s` is seconds since a
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
@@ -299,8 +299,7 @@ def build_status(
     bytes_out: int = 0,
     first_round: int = 0,
     phase: str | None = None,
-    rejection_counts: Mapping[str, int] | None = None,
-    rejections: Iterable[RejectionStatus] = (),
+    rejections: Sequence[RejectionStatus] = (),
     all_reduces: Iterable[AllReduceStatus] = (),
 ) -> RunStatus:
     """Return the status of the run on `machine`, combined with values that only the transport layer knows.
@@ -308,7 +307,6 @@ def build_status(
     Args:
         first_round: First round that this server process committed; 0 if there is none yet.
         phase: Phase to report in place of the machine's.
-        rejection_counts: Number of rejections by error class, to report in place of the machine's.
     """
     aggregator = machine.handler.aggregator
     replica = machine.replica
@@ -319,6 +317,7 @@ def build_status(
     progress = 1.0 if finished else machine.progress(now)
     members = machine.members.workers()
     work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
+    rejected_kinds = sorted({rejection.kind for rejection in rejections})
     status = RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
@@ -361,9 +360,7 @@ def build_status(
             )
             for departure in machine.members.departures.recent
         ),
-        rejection_counts=dict(
-            machine.members.departures.rejection_counts if rejection_counts is None else rejection_counts
-        ),
+        rejection_counts={kind: sum(r.count for r in rejections if r.kind == kind) for kind in rejected_kinds},
         rejections=tuple(rejections),
         all_reduces=tuple(all_reduces),
     )

@@ -1,6 +1,6 @@
 """Saves and restores a worker's protocol state, so that a preempted worker can resume under its old identity.
 
-A resumed worker keeps its name and secret, but gets a new incarnation. The process that saved the checkpoint, or
+A resumed worker keeps its name and worker ID, but gets a new incarnation. The process that saved the checkpoint, or
 another one that was resumed from it, may have contributed since. The run's inclusion table reveals this, and
 `reconcile` then discards the progress that may already have been sent. `loscar_proto.formats.checkpoint` serializes a
 `SavedWorker`.
@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from loscar_core.errors import ConfigError, MalformedMessageError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.model_layout import require_same_layout
-from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
+from loscar_core.protocol.worker_identity import WORKER_ID_BYTES, worker_id_of
 from loscar_core.worker.contribution_log import ContributionLog
+from loscar_core.worker.replica import WorkerReplica
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 
@@ -25,10 +26,9 @@ class SavedWorker:
     Attributes:
         state: State of the run, with the worker's replica.
         name: Name of the worker.
-        secret: The 16 bytes that prove ownership of the name.
+        worker_id: The ID that all processes of the worker share, 12 bytes.
         slot: The worker's index in the run.
         contribution_log: The worker's recent updates, and whether the global model includes them.
-        term_start_s: Run time in seconds at which the worker saw the first round of the current term.
         bytes_up: Payload bytes sent so far.
         bytes_down: Payload bytes received so far.
         step_offset: The run's step count in the local model, minus the worker's own; None if it is unknown.
@@ -36,10 +36,9 @@ class SavedWorker:
 
     state: SavedState
     name: str
-    secret: bytes
+    worker_id: bytes
     slot: int
     contribution_log: ContributionLog
-    term_start_s: float
     bytes_up: int
     bytes_down: int
     step_offset: int | None
@@ -59,10 +58,9 @@ def export_worker(engine: WorkerStateMachine) -> SavedWorker:
             engine.run.run_id, engine.progress.term, engine.run.config, engine.layout, engine.replica, None, elapsed_s
         ),
         name=engine.membership.name,
-        secret=engine.membership.secret,
+        worker_id=worker_id_of(engine.membership.incarnation),
         slot=engine.membership.slot,
         contribution_log=engine.contribution_log,
-        term_start_s=engine.progress.term_start_s,
         bytes_up=engine.builder.bytes_up,
         bytes_down=engine.bytes_down,
         step_offset=engine.builder.run_steps.offset,
@@ -81,19 +79,16 @@ def import_worker(engine: WorkerStateMachine, saved: SavedWorker) -> None:
     require_same_layout(state.layout, engine.layout)
     if engine.run.run_id and engine.run.run_id != state.run_id:
         raise RunMismatchError(f"the saved state belongs to run {state.run_name}, not to the requested run")
-    if len(saved.secret) != INCARNATION_ID_BYTES:
-        raise MalformedMessageError(f"the saved secret must have {INCARNATION_ID_BYTES} bytes, got {len(saved.secret)}")
-    sum_sizes = {unconfirmed.values.size for unconfirmed in saved.contribution_log.unconfirmed_sums.values()}
-    if not sum_sizes <= {0, state.replica.vector.size}:
-        raise MalformedMessageError("the saved sums of contributions differ in size from the model")
-    engine.restore(
-        state,
-        saved.contribution_log,
-        name=saved.name,
-        secret=saved.secret,
-        slot=saved.slot,
-        term_start_s=saved.term_start_s,
-        bytes_up=saved.bytes_up,
-        bytes_down=saved.bytes_down,
-        step_offset=saved.step_offset,
-    )
+    if len(saved.worker_id) != WORKER_ID_BYTES:
+        raise MalformedMessageError(
+            f"the saved worker ID must have {WORKER_ID_BYTES} bytes, got {len(saved.worker_id)}"
+        )
+    engine.replica = WorkerReplica.from_replica(state.replica)
+    engine.contribution_log = saved.contribution_log
+    engine.membership.resume(saved.name, saved.worker_id, saved.slot)
+    engine.run.resume(state.run_id, state.config)
+    engine.progress.term = state.term
+    engine.progress.elapsed_s = state.elapsed_s
+    engine.bytes_down = saved.bytes_down
+    engine.builder.bytes_up = saved.bytes_up
+    engine.builder.run_steps.offset = saved.step_offset

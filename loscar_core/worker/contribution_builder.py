@@ -32,12 +32,12 @@ class ContributionBuilder:
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
-    def __init__(self, layout: Layout, bytes_up: int = 0) -> None:
+    def __init__(self, layout: Layout) -> None:
         self.rounder = LowPrecisionRounder(layout.parameters)
         self._buffer_rounder = LowPrecisionRounder(layout.buffers)
         self.unsent_steps = UnsentSteps(layout.num_parameters)
         self.run_steps = RunSteps()
-        self.bytes_up = bytes_up
+        self.bytes_up = 0
         self.loss: float | None = None
         self.num_edits = 0
         self.script_steps: list[int] = []

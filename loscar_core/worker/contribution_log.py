@@ -15,15 +15,13 @@ from collections.abc import Container
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-import numpy as np
-
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.term_history import TERM_CONFIRMATION_S, TermHistory
+from loscar_core.protocol.term_history import TermHistory
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
 
 
@@ -104,24 +102,6 @@ class Correction(NamedTuple):
 
 
 @dataclass(slots=True)
-class UnconfirmedSum:
-    """The sum of a worker's older updates in a new server term, kept to resend them if a recovery drops that term.
-
-    Attributes:
-        term_start_s: Run time in seconds at which this worker saw the first round of the term.
-        first_round: Round of the first contribution in the sum.
-        values: The sum, one float32 per parameter. Empty if the model is too large for it; the progress is then lost
-            if the term is abandoned.
-        count: Number of contributions in the sum.
-    """
-
-    term_start_s: float
-    first_round: int
-    values: Floats
-    count: int = 0
-
-
-@dataclass(slots=True)
 class ContributionLog:
     """A worker's recent contributions (model updates), kept until it is final whether the global model has them.
 
@@ -132,7 +112,6 @@ class ContributionLog:
         sent: Number of contributions that were taken. It always equals `included + deferred + outstanding`.
         included: Number of contributions of which the global model includes at least one bucket.
         deferred: Number of contributions that missed their round, so that a later round sends their changes.
-        unconfirmed_sums: Sums of contributions whose records were removed, by term, in case a term is dropped.
     """
 
     records: dict[int, ContributionRecord] = field(default_factory=dict)
@@ -140,7 +119,6 @@ class ContributionLog:
     sent: int = 0
     included: int = 0
     deferred: int = 0
-    unconfirmed_sums: dict[int, UnconfirmedSum] = field(default_factory=dict)
 
     @property
     def outstanding(self) -> int:
@@ -263,86 +241,24 @@ class ContributionLog:
         return corrections
 
     def clear(self) -> None:
-        """Forget all records and sums. The counters stay unchanged."""
+        """Forget all records. The counters stay unchanged."""
         self.records.clear()
         self.superseded.clear()
-        self.unconfirmed_sums.clear()
 
     def drop(self, record_ids: Container[int]) -> None:
         """Remove the records whose `id()` is in `record_ids`."""
         self.records = {round_: record for round_, record in self.records.items() if id(record) not in record_ids}
         self.superseded = [record for record in self.superseded if id(record) not in record_ids]
 
-    def prune_before(self, round_: int, *, term_unconfirmed: bool) -> list[ContributionRecord]:
-        """Remove and return the records of the updates for rounds before `round_` whose result is known.
-
-        Args:
-            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable.
-            term_unconfirmed: Whether a recovery may still abandon the entire newest term. Records that were sent in
-                several terms are then kept, because the state before the newest term may include them.
-        """
+    def prune_before(self, round_: int) -> None:
+        """Remove the decided records of the rounds before `round_`, which no recovery can undo anymore."""
 
         def is_durable(record: ContributionRecord) -> bool:
             # An asynchronous update can be lost with the server's residual until later rounds have covered it.
             extra_rounds = NUM_RECENT_ROUNDS if record.plan.kind.is_async else 0
-            is_old = record.sort_key[0] + extra_rounds < round_
-            spans_unconfirmed_term = term_unconfirmed and len(record.terms) > 1
-            return is_old and record.decided and not spans_unconfirmed_term
+            return record.decided and record.sort_key[0] + extra_rounds < round_
 
-        pruned = [record for record in self.all_records() if is_durable(record)]
-        self.drop({id(record) for record in pruned})
-        return pruned
-
-    def prune(self, round_: int, term_history: TermHistory, term_start_s: float, now_s: float, sum_size: int) -> None:
-        """Remove the records of durable rounds, but keep their sum while a recovery may still abandon the newest term.
-
-        Args:
-            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable.
-            term_history: Which term committed which rounds of the global model.
-            term_start_s: Run time in seconds at which this worker saw the first round of the newest term.
-            now_s: Current run time in seconds.
-            sum_size: Number of parameters, or 0 to keep only the number of the removed records.
-        """
-        self.unconfirmed_sums = {
-            term: unconfirmed
-            for term, unconfirmed in self.unconfirmed_sums.items()
-            if now_s < unconfirmed.term_start_s + TERM_CONFIRMATION_S
-        }
-        term_unconfirmed = now_s < term_start_s + TERM_CONFIRMATION_S
-        pruned = self.prune_before(round_, term_unconfirmed=term_unconfirmed)
-        if not term_unconfirmed:
-            return
-        term = term_history.term_starts[-1][0] if term_history.term_starts else 0
-        for record in pruned:
-            if not record.buckets_in_mask(record.subtracted_mask) or term_history.term_of(record.sort_key[0]) != term:
-                continue
-            if term not in self.unconfirmed_sums:
-                self.unconfirmed_sums[term] = UnconfirmedSum(
-                    term_start_s, record.sort_key[0], np.zeros(sum_size, np.float32)
-                )
-            unconfirmed = self.unconfirmed_sums[term]
-            sent = record.values_of_buckets(record.subtracted_mask) if sum_size else None
-            if sent is not None and sent.any():  # Zero pages take no memory until they are written.
-                unconfirmed.values[record.indexer] += sent
-            unconfirmed.count += 1
-
-    def pop_sums_of_discarded_terms(self, entry: InclusionEntry | None, term_history: TermHistory) -> list[Floats]:
-        """Remove and return the sums of contributions that a downloaded global model lacks, one float32 per parameter.
-
-        `entry` is this worker's last contribution that the model includes, or None if that is unknown.
-        """
-        surviving_terms = {term for term, _ in term_history.term_starts}
-        # Two servers may have used the same term number, so the term alone does not prove that a sum is included.
-        abandoned_terms = [
-            term
-            for term, unconfirmed in self.unconfirmed_sums.items()
-            if term not in surviving_terms or (entry is not None and entry.round < unconfirmed.first_round)
-        ]
-        abandoned = [self.unconfirmed_sums.pop(term) for term in abandoned_terms]
-        for unconfirmed in abandoned:
-            self.included -= unconfirmed.count
-            self.deferred += unconfirmed.count
-        return [unconfirmed.values for unconfirmed in abandoned if unconfirmed.values.size]
+        self.drop({id(record) for record in self.all_records() if is_durable(record)})
 
     def _count(self, mask: int, change: int) -> None:
         if mask:

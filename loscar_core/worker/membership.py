@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from loscar_core.protocol.messages import Ready, WorkerMessage
 from loscar_core.protocol.term_history import Position
-from loscar_core.protocol.worker_identity import make_incarnation_id
 
 
 @dataclass(slots=True)
@@ -15,7 +14,6 @@ class Membership:
 
     Attributes:
         incarnation: ID of this process, 16 bytes.
-        secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
         requested_slot: Slot to request in the first hello, or None for any.
         slot: Slot that the server assigned; -1 before the first welcome.
         predecessor_may_be_active: Whether the worker was resumed from a checkpoint, and the process that saved it may
@@ -24,7 +22,6 @@ class Membership:
 
     name: str
     incarnation: bytes
-    secret: bytes
     requested_slot: int | None
     slot: int = -1
     predecessor_may_be_active: bool = False
@@ -36,12 +33,11 @@ class Membership:
         """The worker index to request on connecting: the last assigned one, or else the one that the user requested."""
         return self.slot if self.slot >= 0 else self.requested_slot
 
-    def resume(self, name: str, secret: bytes, slot: int) -> None:
-        """Take over a worker's name, secret and index from its checkpoint, and derive a new process ID for it."""
+    def resume(self, name: str, worker_id: bytes, slot: int) -> None:
+        """Take over a worker's name, ID and index from its checkpoint, and derive a new process ID for it."""
         self.name = name
-        self.secret = secret
         self.slot = slot
-        self.incarnation = make_incarnation_id(secret, self.incarnation[-4:])
+        self.incarnation = worker_id + self.incarnation[len(worker_id) :]
         self.predecessor_may_be_active = True
 
     def delay_ready_message(self) -> None:

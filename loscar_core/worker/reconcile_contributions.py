@@ -80,16 +80,12 @@ def reconcile(
             updates.append(CorrectionUpdate(record.indexer, -sent))
         if (sent := record.values_of_buckets(add_back)) is not None:
             updates.append(CorrectionUpdate(record.indexer, sent))
-    regained = [
-        CorrectionUpdate(None, values)
-        for values in contribution_log.pop_sums_of_discarded_terms(known_entry, replica.term_history)
-    ]
     if predecessor is not None and _predecessor_contributed(contribution_log, replica, incarnation, predecessor):
-        return [*updates, *regained, *discard_local_progress(contribution_log, replica)]
+        return [*updates, *discard_local_progress(contribution_log, replica)]
     restored = _restore_lost_residual(contribution_log, replica, seed, residual_lost_round)
-    if regained or restored or any(correction.record.plan.kind is not RoundKind.FINAL for correction in corrections):
+    if restored or any(correction.record.plan.kind is not RoundKind.FINAL for correction in corrections):
         contribution_log.mark_final_contributions_outdated()
-    return [*updates, *regained, *restored]
+    return [*updates, *restored]
 
 
 def _is_inclusion_unknown(record: ContributionRecord, replica: WorkerReplica, incarnation: bytes) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
-from typing import NamedTuple
 
 import numpy as np
 
@@ -16,21 +15,15 @@ from loscar_core.protocol.global_model_replica import (
     Floats,
     GlobalModelReplica,
     as_bytes,
-    selection_offsets_within,
-    slice_indexer,
     state_checksum,
 )
 from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import Commit
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.worker_identity import worker_id_of
-from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
-
-CHECKSUM_BLOCK_SIZE = 1 << 20
-"""Number of values that are copied at a time to compute the checksum of the previous state."""
 
 
 class ReplicaStatus(Enum):
@@ -59,14 +52,6 @@ class UnreadParameters:
     read: Callable[[], Floats]
 
 
-class PreviousValues(NamedTuple):
-    """The global model before a round: its `values` at the round's coordinates `indexer`, and all of its buffers."""
-
-    indexer: Indexer
-    values: Floats
-    buffers: Floats
-
-
 @dataclass
 class WorkerReplica(GlobalModelReplica):
     """The global model as of the last round that this worker has committed.
@@ -75,17 +60,14 @@ class WorkerReplica(GlobalModelReplica):
         status: Whether the replica can be trusted to equal the global model.
         roster: ID of the worker process in each slot. Bit s of a round's bitmaps refers to the worker in slot s.
         local_slots: Slots that this worker holds in this process or in an earlier one.
-        previous_values: What the last round has overwritten. None after a snapshot, and after a dense round, where it
-            would be a second copy of the model.
         unread: The worker's own parameters while `vector` is only a placeholder for them; otherwise None.
     """
 
     status: ReplicaStatus = ReplicaStatus.IN_SYNC
     roster: Roster = EMPTY_ROSTER
     local_slots: tuple[int, ...] = ()
-    previous_values: PreviousValues | None = None
     unread: UnreadParameters | None = None
-    _checksums: tuple[Position, int, tuple[int, int | None]] | None = field(default=None, repr=False)
+    _checksum: tuple[Position, int, int] | None = field(default=None, repr=False)
 
     @classmethod
     def from_replica(cls, replica: GlobalModelReplica) -> WorkerReplica:
@@ -112,29 +94,16 @@ class WorkerReplica(GlobalModelReplica):
             return self.digest ^ 0xFFFFFFFF
         return self.digest
 
-    def checksums(self) -> tuple[int, int | None]:
-        """Return the checksums of the current state and of the state before the last round (None if unknown).
+    def checksum(self) -> int:
+        """Return the CRC-32 of the parameters followed by the buffers.
 
         The first call for a state reads the entire model. Any thread may call this while the worker is disconnected.
         """
-        if self._checksums is None or self._checksums[:2] != (self.position, self.digest):
-            self._checksums = self.position, self.digest, self._compute_checksums()
-        return self._checksums[2]
-
-    def _compute_checksums(self) -> tuple[int, int | None]:
         if self.position.round == 0:
-            return self.reported_digest, None
-        checksum = state_checksum(self.vector, self.buffers)
-        if self.previous_values is None:
-            return checksum, None
-        indexer, values, buffers = self.previous_values
-        previous_crc = 0
-        for start in range(0, self.vector.size, CHECKSUM_BLOCK_SIZE):
-            block = self.vector[start : start + CHECKSUM_BLOCK_SIZE].copy()
-            positions = selection_offsets_within(indexer, start, start + block.size)
-            block[as_indices(slice_indexer(indexer, positions)) - start] = values[positions]
-            previous_crc = crc32(as_bytes(block), previous_crc)
-        return checksum, crc32(as_bytes(buffers), previous_crc)
+            return self.reported_digest
+        if self._checksum is None or self._checksum[:2] != (self.position, self.digest):
+            self._checksum = self.position, self.digest, state_checksum(self.vector, self.buffers)
+        return self._checksum[2]
 
     # --- Slots ----------------------------------------------------------------------------------------------
 
@@ -185,9 +154,6 @@ class WorkerReplica(GlobalModelReplica):
             self.status = ReplicaStatus.RESYNCING
             return None
         self.status = ReplicaStatus.IN_SYNC
-        self.previous_values = (
-            None if plan.selection is SelectionKind.ALL else PreviousValues(indexer, before, self.buffers)
-        )
         # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
         is_async = plan.kind.is_async
         self.inclusion.record_async({} if is_async else commit.async_applied)
@@ -201,14 +167,12 @@ class WorkerReplica(GlobalModelReplica):
         self.vector = vector
         self.unread = None
         self.status = ReplicaStatus.RECEIVING
-        self._checksums = None
 
     def restore_initial_vector(self, vector: Floats) -> None:
         """Use `vector`, the worker's own parameters, as the global model. This undoes `begin_receiving_snapshot`."""
         self.vector = vector
         self.unread = None
         self.status = ReplicaStatus.IN_SYNC
-        self._checksums = None
 
     def free_parameters(self) -> None:
         self.vector = np.empty(0, np.float32)
@@ -237,7 +201,6 @@ class WorkerReplica(GlobalModelReplica):
         self.inclusion = InclusionTable(catch_up.inclusion)
         self.members = catch_up.members
         self.steps = catch_up.steps
-        self.previous_values = None
         self.history.entries.clear()
         for entry in catch_up.recent_rounds:
             self.history.entries.append(entry)

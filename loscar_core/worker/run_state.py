@@ -36,7 +36,7 @@ class JoinedRun:
 
     @property
     def was_restarted(self) -> bool:
-        """Whether the run was rolled back or extended, and the worker still has the state from before."""
+        """Whether the run was rolled back, extended or replaced, and the worker still has the state from before."""
         return self._next_config is not None
 
     def require_config(self) -> RunConfig:
@@ -56,12 +56,17 @@ class JoinedRun:
         self.config = config
         self.initialized = True
 
-    def detect_restart(self, welcome: Welcome) -> None:
-        """Set `was_restarted` if the welcome shows a rollback or extension, and drop any older stop request."""
+    def detect_restart(self, welcome: Welcome, *, has_rounds: bool) -> None:
+        """Set `was_restarted` if the welcome makes the worker's state obsolete, and drop any older stop request.
+
+        Args:
+            has_rounds: Whether the worker's replica has a committed round, which ties it to one start of the run.
+        """
         self._next_config = None
         if self.config is None or not self.initialized or welcome.recovering:
             return
-        if welcome.config.generation > self.config.generation:
+        was_replaced = has_rounds and welcome.config.start_id != self.config.start_id
+        if was_replaced or welcome.config.generation > self.config.generation:
             self._next_config = welcome.config
             self.stop_request = None
 
@@ -102,7 +107,6 @@ class RunProgress:
     Attributes:
         term: Latest term in which this worker has seen a round open.
         highest_seen_term: Latest term that any server has announced, even if no round opened in it.
-        term_start_s: Run time in seconds at which this worker saw the first round of `term`.
         elapsed_s: Run time in seconds at which the current round opened; negative before the run has started.
         sync_interval_s: Seconds from the opening of the current round until the workers should contribute.
         pending_workers: Number of workers that the start or the end of the run is waiting for.
@@ -113,7 +117,6 @@ class RunProgress:
 
     term: int = 0
     highest_seen_term: int = 0
-    term_start_s: float = -1.0
     elapsed_s: float = -1.0
     sync_interval_s: float = 0.0
     pending_workers: int = 0
@@ -151,8 +154,6 @@ class RunProgress:
 
         A worker enters a term only when a round opens, because a server may start a term and never use it.
         """
-        if server_term > self.term:
-            self.term = server_term
-            self.term_start_s = elapsed_s
+        self.term = max(self.term, server_term)
         self.elapsed_s = elapsed_s
         self.sync_interval_s = sync_interval_s

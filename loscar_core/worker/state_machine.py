@@ -30,7 +30,6 @@ from loscar_core.errors import (
     RunMismatchError,
 )
 from loscar_core.protocol.blocks import count_values
-from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound
 from loscar_core.protocol.global_model_replica import Floats, as_bytes, read_only_view
 from loscar_core.protocol.messages import (
@@ -107,7 +106,6 @@ class WorkerStateMachine:
         run_id: ID of the run to join, 16 bytes; empty to join any run.
         slot: Worker index to request, or None for any.
         shard: The shard that the server must serve.
-        secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
         finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
         sizes: Sizes of the pieces in which a round is sent, which must equal the server's.
 
@@ -129,7 +127,6 @@ class WorkerStateMachine:
         run_id: bytes = b"",
         slot: int | None = None,
         shard: Shard = Shard(),
-        secret: bytes = b"",
         finished_run_marker: bytes = b"",
         sizes: TransferSizes = TransferSizes(),
         array_pool: ArrayPool | None = None,
@@ -148,7 +145,7 @@ class WorkerStateMachine:
         self.plan: RoundPlan | None = None
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
-        self.membership = Membership(name, incarnation, secret, requested_slot=slot)
+        self.membership = Membership(name, incarnation, requested_slot=slot)
         self.run = JoinedRun(run_id, finished_run_marker)
         self.progress = RunProgress()
         self.builder = ContributionBuilder(layout)
@@ -191,29 +188,6 @@ class WorkerStateMachine:
         self.run.restrict_to(run_id)
         self.membership.slot = slot
 
-    def restore(
-        self,
-        state: SavedState,
-        contribution_log: ContributionLog,
-        *,
-        name: str,
-        secret: bytes,
-        slot: int,
-        term_start_s: float,
-        bytes_up: int,
-        bytes_down: int,
-        step_offset: int | None,
-    ) -> None:
-        """Load the fields of a `SavedWorker` before the first hello. Use `import_worker`, which validates them."""
-        self.replica = WorkerReplica.from_replica(state.replica)
-        self.contribution_log = contribution_log
-        self.bytes_down = bytes_down
-        self.membership.resume(name, secret, slot)
-        self.run.resume(state.run_id, state.config)
-        self.progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
-        self.builder = ContributionBuilder(self.layout, bytes_up)
-        self.builder.run_steps.offset = step_offset
-
     def send_ready_message(self) -> list[WorkerMessage]:
         """Undo `Membership.delay_ready_message`, and return the Ready message if the worker has caught up."""
         return self.membership.release_ready_message(self.replica.position)
@@ -224,7 +198,6 @@ class WorkerStateMachine:
         """Discard the state of the previous stream, and return the first message of a new stream."""
         self.on_disconnect()
         replica = self.replica
-        checksum, previous_checksum = replica.checksums()
         return Hello(
             protocol_version=PROTOCOL_VERSION,
             run_id=self.run.run_id,
@@ -232,7 +205,7 @@ class WorkerStateMachine:
             incarnation=self.membership.incarnation,
             slot=self.membership.preferred_slot,
             layout=self.layout,
-            vector_checksum=checksum,
+            vector_checksum=replica.checksum(),
             term=max(self.progress.term, self.progress.highest_seen_term),
             members=replica.members,
             position=replica.position if self.run.initialized else Position(),
@@ -242,11 +215,7 @@ class WorkerStateMachine:
             any_run=self._may_switch_run,
             partial_snapshot=None if self._interrupted_snapshot is None else self._interrupted_snapshot.describe(),
             shard=self.shard,
-            secret=self.membership.secret,
-            previous_checksum=previous_checksum,
             config=self.run.config if self.run.initialized else None,
-            elapsed_s=max(0.0, self.progress.elapsed_s),
-            inclusion=replica.inclusion.entries_for_worker(self.membership.incarnation),
         )
 
     def on_disconnect(self) -> None:
@@ -329,7 +298,7 @@ class WorkerStateMachine:
                     f"the server is in another run: {welcome.run_id.hex()}, not {self.run.run_id.hex()}"
                 )
             self.progress.forget_terms()
-        self.run.detect_restart(welcome)
+        self.run.detect_restart(welcome, has_rounds=self.replica.position.round > 0)
         if self.run.was_restarted:
             self.progress.reset_after_restart()
             self.builder.run_steps.reset()
@@ -547,12 +516,11 @@ class WorkerStateMachine:
             self.contribution_log.record_outcome(record, mask, self.progress.term)
             if mask:
                 self.builder.on_contribution_included(record, open_round, commit.steps)
-        # If a majority contributed to this round, it has committed the previous one, which is therefore durable.
-        if 2 * open_round.min_contributors > commit.members:
-            sum_size = 0 if self.memory_policy.works_in_ranges else self.replica.vector.size
-            self.contribution_log.prune(
-                run_round, self.replica.term_history, self.progress.term_start_s, self.progress.elapsed_s, sum_size
-            )
+        # If a majority contributed to this round, it has committed the previous one. As in Raft, that makes a round
+        # durable only if it is of the current term, because a recovery prefers the replica with the latest term.
+        has_majority = 2 * open_round.min_contributors > commit.members
+        if has_majority and self.replica.term_history.term_of(commit.round - 1) == self.progress.term:
+            self.contribution_log.prune_before(run_round)
 
     # --- Snapshots of the global model ----------------------------------------------------------------------
 
@@ -641,7 +609,7 @@ class WorkerStateMachine:
         return effects
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
-        """Return the actions that reset the local model after the run was rolled back or extended."""
+        """Return the actions that reset the local model after the run was rolled back, extended or replaced."""
         config = self.run.accept_restart()
         warning = LogWarning(
             f"the run was restarted from round {config.generation_round}: "

@@ -133,7 +133,7 @@ class CheckpointStore:
     def _write_file(self, state: SavedState) -> Path:
         arrays = encode_server_state(state)
         path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
-        self._write_making_space(path, _encode_header(arrays, state.finish_reason), arrays)
+        self._write_making_space(path, _encode_header(arrays), arrays)
         sync_directory(self.directory)
         self._last_intact = path
         with contextlib.suppress(OSError):  # An outdated record only names an older checkpoint.
@@ -286,9 +286,9 @@ def _checksums(arrays: dict[str, NDArray[Any]]) -> dict[str, int]:
     return {name: crc32(as_bytes(values)) for name, values in arrays.items()}
 
 
-def _encode_header(arrays: dict[str, NDArray[Any]], finish_reason: str) -> bytes:
+def _encode_header(arrays: dict[str, NDArray[Any]]) -> bytes:
     specs = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
-    return encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays)), "finish_reason": finish_reason})
+    return encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays))})
 
 
 def _map_large_arrays(path: Path) -> dict[str, NDArray[Any]]:
@@ -317,8 +317,7 @@ def read_checkpoint(path: Path) -> SavedState:
     """
     try:
         with safe_open(path, framework="numpy") as file:
-            metadata = file.metadata() or {}
-            checksums = json.loads(metadata["crc"])
+            checksums = json.loads((file.metadata() or {})["crc"])
             arrays = _map_large_arrays(path)
             # Copy the arrays, because the library may return read-only ones.
             arrays |= {name: file.get_tensor(name).copy() for name in file.keys() - arrays.keys()}
@@ -328,7 +327,4 @@ def read_checkpoint(path: Path) -> SavedState:
         raise ConfigError(f"incomplete or corrupt checkpoint: {error}") from None
     if "state" in arrays and checksums != _checksums(arrays):
         raise ConfigError("its checksums are wrong")
-    state = decode_server_state(arrays)
-    if "finish_reason" not in metadata:
-        raise ConfigError("incomplete or corrupt checkpoint: its metadata has no finish_reason")
-    return replace(state, finish_reason=metadata["finish_reason"])
+    return decode_server_state(arrays)

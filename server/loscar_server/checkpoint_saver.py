@@ -43,7 +43,7 @@ class CheckpointSaver:
 
     def request_save_if_end_is_at_risk(self) -> None:
         """Request an early checkpoint if only a checkpoint can preserve the end of the run."""
-        if self._end_reasons != self._saved_end_reasons and not self._machine.members.by_peer:
+        if self._machine.end_reasons != self._saved_end_reasons and not self._machine.members.by_peer:
             self._save_requested.set()  # No worker is left to relay the stop request to the next server.
 
     async def run(self) -> None:
@@ -62,7 +62,7 @@ class CheckpointSaver:
         replica = self._machine.replica
         if replica is None:
             return
-        if replica.position == self.saved_position and self._end_reasons == self._saved_end_reasons:
+        if replica.position == self.saved_position and self._machine.end_reasons == self._saved_end_reasons:
             return
         self._write_task = asyncio.create_task(self._write(), name="checkpoint")
         await asyncio.shield(self._write_task)  # The writing thread cannot be interrupted.
@@ -74,14 +74,6 @@ class CheckpointSaver:
         await self.save()
         self._store.close()
         self._closed = True
-
-    @property
-    def _end_reasons(self) -> tuple[str, str]:
-        """Why the run has finished and why it was asked to stop, as a checkpoint would record them; empty if not."""
-        machine = self._machine
-        if machine.phase is ServerPhase.FINISHED:
-            return machine.ending.stop_reason or "", ""
-        return "", "" if machine.ending.stop_request is None else machine.ending.stop_request.reason
 
     def _should_wait_for_final_checkpoint(self) -> bool:
         """Return whether to skip a periodic checkpoint because it would delay the imminent final one."""

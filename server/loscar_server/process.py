@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import secrets
 import signal
 import time
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from loscar_core.errors import (
     ResourceError,
     ServerLostError,
 )
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.server import effects as fx
 from loscar_core.server.phases.base import ServerPhase
@@ -40,7 +42,7 @@ from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.initial_model import InitialModelFile
-from loscar_server.resume import StartState, load_start_state
+from loscar_server.resume import load_start_state
 from loscar_server.service import ParameterService
 
 if TYPE_CHECKING:
@@ -78,15 +80,15 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
             return None
 
 
-def _make_machine(options: ServerOptions, start: StartState) -> ServerStateMachine:
-    saved = start.saved
+def _make_machine(options: ServerOptions, run_name: str, saved: SavedState | None) -> ServerStateMachine:
     limits = replace(options.limits, file_allocator=allocate_in_temp_file)
     if options.init_from is not None and saved is None:  # The file may be gone by the time a run is resumed.
         limits = replace(limits, initial_model=InitialModelFile(options.init_from))
     elif options.init_from is not None:
         log.info("--init-from has no effect, since the run is resumed from its checkpoint")
-    run_id = run_id_from_name(start.run_name) if start.run_name else os.urandom(16)
-    return ServerStateMachine(replace(options.config, name=start.run_name), limits, run_id, time.monotonic(), saved)
+    run_id = run_id_from_name(run_name) if run_name else os.urandom(16)
+    config = replace(options.config, name=run_name, start_id=secrets.randbits(63))
+    return ServerStateMachine(config, limits, run_id, time.monotonic(), saved)
 
 
 def _claim_directory(store: CheckpointStore, run_name: str) -> None:
@@ -119,15 +121,15 @@ class ServerProcess:
         directory = options.checkpoint_dir
         store = None if directory is None else CheckpointStore(directory, options.keep_checkpoints)
         try:
-            start = load_start_state(store, options)
-            machine = _make_machine(options, start)
+            run_name, saved = load_start_state(store, options)
+            machine = _make_machine(options, run_name, saved)
             if store is not None:
                 _claim_directory(store, machine.run_name)
         except BaseException:
             if store is not None:
                 store.close()
             raise
-        self._resumed_position = None if start.saved is None else start.saved.replica.position
+        self._resumed_position = None if saved is None else saved.replica.position
         self._saver = None if store is None else CheckpointSaver(store, machine, options.checkpoint_every_s)
         self.service = ParameterService(
             machine,
@@ -137,7 +139,7 @@ class ServerProcess:
             save_final_state=None if self._saver is None else self._saver.save,
             allocate_copy=None if store is None else store.allocate_file_backed_array,
         )
-        if start.saved is not None and start.saved.finish_reason:
+        if saved is not None and saved.finish_reason:
             self._report_ignored_options()
 
     def _handle_effect(self, effect: fx.ServerEffect) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 
 from loscar_core.errors import LoscarError
@@ -47,13 +46,6 @@ class RejectionTable:
         """Return the recent entries, newest first, and the sums of evicted entries, with their ages at `now`."""
         entries = [*reversed(self._recent.values()), *self._evicted_by_kind.values()]
         return [replace(rejection, ago_s=now - rejected_s) for rejection, rejected_s in entries]
-
-    def count_by_kind(self) -> dict[str, int]:
-        """Return the number of rejections for each error class."""
-        totals: Counter[str] = Counter()
-        for rejection, _ in (*self._recent.values(), *self._evicted_by_kind.values()):
-            totals[rejection.kind] += rejection.count
-        return dict(totals)
 
 
 def _count(entry: _Entry | None) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
 
 from loscar_core.errors import ConfigError, ResourceError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
@@ -14,21 +13,11 @@ from loscar_server.config import ServerOptions
 log = logging.getLogger("loscar.server")
 
 
-@dataclass(frozen=True, slots=True)
-class StartState:
-    """The state from which a server process starts.
-
-    Attributes:
-        run_name: Name of the run; empty if it has only an ID.
-        saved: Checkpoint to resume from, or None.
-    """
-
-    run_name: str
-    saved: SavedState | None = None
-
-
-def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> StartState:
+def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> tuple[str, SavedState | None]:
     """Load the checkpoint that `--resume` selects, and roll back or extend the run if requested.
+
+    Returns:
+        The run's name, which is empty if it has only an ID, and the checkpoint to resume from, or None.
 
     Raises:
         ConfigError: The directory has checkpoints but `--resume` is missing, no usable checkpoint was found, or the
@@ -38,14 +27,14 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
     """
     run_name = options.run_name
     if store is None:
-        return StartState(run_name or "")
+        return run_name or "", None
     num_checkpoints = len(store.list_paths())
     if not options.resume:
         if num_checkpoints:
             raise ConfigError(
                 f"{store.directory} holds checkpoints of a run: continue it with --resume, or choose another directory"
             )
-        return StartState(run_name or "")
+        return run_name or "", None
 
     saved: SavedState | None
     if isinstance(options.resume, str):
@@ -62,7 +51,7 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
                 "the run from its workers, or choose another directory to start a new run"
             )
         log.info("no checkpoint to resume from in %s", store.directory)
-        return StartState(run_name or store.run_name or "")  # The run's workers may still hold its state.
+        return run_name or store.run_name or "", None  # The run's workers may still hold its state.
 
     if run_name is not None and saved.run_id != run_id_from_name(run_name):
         raise RunMismatchError(f"the checkpoint belongs to run {saved.run_name}, not {run_name}").with_hint(
@@ -83,7 +72,7 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> S
             "--steps" if saved.config.split_work else "--rounds, --duration or --max-steps",
         )
     log.info("resuming run %s from its checkpoint at round %d", saved.run_name, saved.replica.position.round)
-    return StartState(run_name or saved.config.name, saved)
+    return run_name or saved.config.name, saved
 
 
 def _restart_if_requested(store: CheckpointStore, saved: SavedState, options: ServerOptions) -> SavedState | None:

@@ -363,7 +363,6 @@ class ParameterService:
             bytes_out=self.streams.bytes_out,
             first_round=self.first_round,
             phase=self.phase.value,
-            rejection_counts=self.admission.rejections.count_by_kind(),
             rejections=self.admission.rejections.status(now),
             all_reduces=self._all_reducer.status(),
         )

@@ -18,7 +18,6 @@ from loscar_core.protocol.global_model_replica import GlobalModelReplica, state_
 from loscar_core.protocol.messages import RECONNECT_REASONS
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
-from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.selection.selectors import SelectionKind, indexer_size
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
 
@@ -72,7 +71,6 @@ def test_names_and_checksums() -> None:
         digests.append(state.next_digest(plan, np.array([1, 3]), np.array([2.5, 4.5], np.float32), None))
     assert [result for _, result in table("Names and checksums")] == [
         run_id_from_name("first-run").hex(),
-        make_incarnation_id(bytes(range(16)), bytes([1, 2, 3, 4])).hex(),
         str(Shard(1, 2).derive_seed(42)),
         " ".join(f"{value:g}" for value in frozen.fingerprint),
         compute_fingerprint(bytes(range(16))),

@@ -142,7 +142,7 @@ def test_corrupt_or_mismatched_checkpoint_is_rejected(processes: Processes, tmp_
         WorkerCheckpointer(path, 60.0, session, optimizer, batches).save()
         session.close()
     assert not list(tmp_path.glob("*.part"))
-    assert path.stat().st_mode & 0o077 == 0, "the file contains the worker's secret"
+    assert path.stat().st_mode & 0o077 == 0, "the file contains the model"
     data, intact = path.read_bytes(), load_worker_checkpoint(path)
     assert intact is not None
     rng = random.Random(0)

@@ -89,7 +89,7 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
 
 @pytest.mark.slow
 def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Processes, crew: AuditedWorkers) -> None:
-    """The new worker starts an unconfirmed run. When the others return, its progress joins the recovered run."""
+    """The new worker starts an unconfirmed run. When the others return, their run replaces it."""
     first = processes.server(*crew.server_flags, "--min-workers", "2")
     with closing(SwitchableProxy(first.address)) as gate:
         crew.join(dict.fromkeys(("w0", "w1"), gate.address))

@@ -10,6 +10,7 @@ Every replica, contribution log and local model is checked against an `Oracle` w
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from collections.abc import Callable
@@ -79,6 +80,8 @@ class Cluster(InvariantChecker):
         self.log: list[dict[str, Any]] = []  # The events that --event-log would write.
         self.faults = 0  # Number of broken links and crashes that a random schedule injected.
         self._peers = 0
+        self._start_ids = itertools.count()
+        self._worker_numbers = itertools.count()
         self.streams: dict[int, Stream] = {}
         self.broken_streams: list[Stream] = []
         self.checkpoints: list[SavedState] = []
@@ -103,15 +106,14 @@ class Cluster(InvariantChecker):
         start = np.random.default_rng(self.seed * 1000 if seed is None else seed).normal(size=d).astype(np.float32)
         model = Vector(start, buffer_size)
         view = FlatModel(model, sizes=self.limits.sizes)
-        secret = f"{name}-{len(self.workers)}".encode().ljust(16, b".")
+        nonce = 3 * f"{next(self._worker_numbers):04d}".encode()
         engine = WorkerStateMachine(
             name,
-            make_incarnation_id(secret, secret),
+            make_incarnation_id(nonce),
             self.layout,
             view.read_parameters(),
             view.read_buffers(),
             slot=slot,
-            secret=secret,
             sizes=self.limits.sizes,
         )
         steps = np.random.default_rng([self.seed, len(self.workers) + 1])
@@ -203,7 +205,8 @@ class Cluster(InvariantChecker):
             readable = self.checkpoints[: self.random.randrange(len(self.checkpoints) + 1)]
             if readable:
                 checkpoint = replace(readable[-1], replica=readable[-1].replica.copy(), term=self.checkpoints[-1].term)
-        return ServerStateMachine(self.config, self.limits, self.run_id, self.now, checkpoint)
+        config = replace(self.config, start_id=next(self._start_ids))
+        return ServerStateMachine(config, self.limits, self.run_id, self.now, checkpoint)
 
     # --- server effects -------------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Commit, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
@@ -288,7 +289,7 @@ class _Schedule:
         """Turn a worker malicious at random, or let it act if it already is.
 
         A malicious worker keeps reporting that it is ready but contributes nothing and withholds requested
-        snapshots. It also sends hellos with the names and incarnations of other workers, which every member knows.
+        snapshots. It also starts new workers with the names of other workers.
         """
         cluster, stream = self.cluster, attacker.stream
         if not attacker.malicious:
@@ -302,11 +303,10 @@ class _Schedule:
         stream.up.extend(kept)
         if self.random.random() < 0.02:
             victim = self.random.choice([w for w in cluster.workers if not w.malicious])
-            claimed = self.random.choice([victim.engine.membership.incarnation, self.random.randbytes(16)])
-            secret = self.random.choice([b"", attacker.engine.membership.secret])
+            claimed = make_incarnation_id(self.random.randbytes(12))
             size = cluster.layout.num_parameters, cluster.layout.buffer_size
             vectors = (np.zeros(n, np.float32) for n in size)
-            impostor = WorkerStateMachine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
+            impostor = WorkerStateMachine(victim.name, claimed, cluster.layout, *vectors)
             cluster.send_anonymously(impostor.make_hello())
         # It may delay the first round, the round after its last contribution, and the final round.
         member = cluster.machine.members.by_peer.get(stream.peer)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from scripted_server import ScriptedServer, incarnation
+from scripted_server import ScriptedServer
 
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import (
@@ -31,13 +31,12 @@ def replica_report(server: ScriptedServer) -> dict[str, Any]:
         "members": state.members,
         "run_id": server.machine.run_id,
         "config": server.machine.config,
-        "elapsed_s": server.machine.handler.elapsed_s(server.now),
     }
 
 
-def server_after_rounds(rounds: int, *peers: int, value: float) -> ScriptedServer:
+def server_after_rounds(rounds: int, *peers: int, value: float, start_id: int = 0) -> ScriptedServer:
     """Return a server on which `peers` have committed `rounds` rounds, contributing `value` to each."""
-    server = ScriptedServer().start(*peers)
+    server = ScriptedServer(config={"start_id": start_id}).start(*peers)
     for _ in range(rounds):
         for peer in peers:
             server.contribute(peer, value)
@@ -67,8 +66,7 @@ class RecoveryScenario:
     def reconnect(self, *peers: int, **changes: Any) -> None:
         """Send a hello from each of `peers`, with `changes` applied to its report."""
         for peer in peers:
-            entries = self.state.inclusion.entries_for_worker(incarnation(f"w{peer}"))
-            self.server.hello(peer, f"w{peer}", **self.report | {"inclusion": entries} | changes)
+            self.server.hello(peer, f"w{peer}", **self.report | changes)
 
     def send_snapshot(self, peer: int, vector: np.ndarray | None = None, **changes: Any) -> None:
         """Send the requested snapshot from `peer`, with `changes` applied to its header."""

@@ -18,15 +18,12 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.term_history import TermHistory
 from loscar_core.selection.selectors import as_indices
 from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
-from loscar_core.server.membership import member_table as server_members
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import NameRegistry
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases import recovery as server_search
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.phases.training import Training
-from loscar_core.server.recovery.source_selection import RecoverySource, ReplicaReport
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile_contributions
@@ -100,16 +97,8 @@ def no_terms(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
 
 def no_majority(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Recover from the first worker that holds any state instead of the state that a majority confirms."""
-
-    def first(reports: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
-        holders = [c for c in reports if c.position.round > 0]
-        if not holders:
-            return None
-        chosen = holders[0]
-        return RecoverySource(chosen.peer, chosen.position, chosen.digest, 1, False)
-
-    patch.setattr(server_search, "choose_recovery_source", first)
+    """Recover from the first workers that reconnect instead of waiting for a majority."""
+    patch.setattr(Recovery, "_count_current_workers", lambda self, latest: max(2, latest.members))
     return KILLS
 
 
@@ -130,7 +119,7 @@ def contribute_again_after_reconnect(patch: pytest.MonkeyPatch) -> RandomSchedul
 
 def prune_immediately(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Prune contribution records immediately instead of keeping them until a majority has advanced."""
-    patch.setattr(ContributionLog, "prune_before", lambda self, round_, *, term_unconfirmed: self.records.clear() or [])
+    patch.setattr(ContributionLog, "prune_before", lambda self, round_: self.records.clear())
     return KILLS
 
 
@@ -152,8 +141,7 @@ ATTACKERS = RandomSchedule(cut=0.003, joiners=3, attackers=2, jumps=1e-9, limits
 
 
 def no_name_ownership(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Give a name and an incarnation to the latest process that claims them, without checking ownership."""
-    patch.setattr(server_members, "verify_incarnation_secret", lambda secret, incarnation: None)
+    """Give a name to the latest process that asks for it, even if another worker has it."""
     patch.setattr(NameRegistry, "resolve", lambda self, hello, lease_s, now: hello.name)
     return ATTACKERS
 
@@ -166,7 +154,7 @@ def wait_for_idle_members(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
 def no_donor_timeout(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Never replace a donor that does not send the requested model."""
-    patch.setattr(Recovery, "_replace_slow_donor", lambda self: None)
+    patch.setattr(Recovery, "tick", lambda self: None)
     return replace(ATTACKERS, kill=0.01, kills=3)
 
 

@@ -28,7 +28,6 @@ from loscar_core.errors import (
     SessionFailedError,
 )
 from loscar_core.protocol.allreduce import AllReduceChunk
-from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 pytestmark = pytest.mark.timeout(120)
@@ -243,9 +242,7 @@ def test_pending_call_fails_when_the_session_is_replaced(
     wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
     old = engine_of(crew.sessions["w0"])
     vectors = old.replica.vector, old.replica.buffers
-    successor = WorkerStateMachine(
-        "w0", make_incarnation_id(old.membership.secret, bytes(16)), old.layout, *vectors, secret=old.membership.secret
-    )
+    successor = WorkerStateMachine("w0", old.membership.incarnation[:-4] + bytes(4), old.layout, *vectors)
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
         stream.send(successor.make_hello())  # Imitate a process that resumes from the worker's checkpoint.
         with pytest.raises(LoscarError):

@@ -28,6 +28,7 @@ from loscar_core.errors import (
 from loscar_core.protocol.messages import Commit, LeaveReason, Ready, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.term_history import Position
+from loscar_core.server.effects import StreamRejected
 from loscar_core.server.phases.base import ServerPhase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
@@ -56,7 +57,7 @@ def test_rejected_hello_changes_nothing(case: str) -> None:
     server.hello(3, **changes)
     assert type(server.error(3)) is error
     assert text in str(server.error(3))
-    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
+    assert [type(rejected.error) for rejected in server.logged(StreamRejected)] == [error]
     server.contribute(2)
     assert server.round == 2
     assert list(server.machine.members.by_peer) == [1, 2]
@@ -101,7 +102,7 @@ def test_rejected_contribution_closes_only_its_own_stream(case: str) -> None:
     server.send(3, replace(server.contribution(5.0), **changes))
     assert type(server.error(3)) is error
     assert str(server.error(3))
-    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
+    assert [type(rejected.error) for rejected in server.logged(StreamRejected)] == [error]
     assert set(server.closed) == {3}
     assert server.machine.members.departures.recent[-1].reason is LeaveReason.REJECTED
     server.contribute(2, 6.0)
@@ -122,7 +123,7 @@ def test_unexpected_message_is_rejected(case: str) -> None:
     act, error = MESSAGES[case]
     server = ScriptedServer().start(1, 2)
     act(server)
-    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
+    assert [type(rejected.error) for rejected in server.logged(StreamRejected)] == [error]
     assert len(server.closed) == 1
 
 

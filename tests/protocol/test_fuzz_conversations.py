@@ -27,7 +27,7 @@ def test_honest_conversations_commit_rounds_without_rejections() -> None:
         else:
             assert target.machine.replica is not None
             assert target.machine.replica.position.round >= 3
-            assert not target.machine.members.departures.rejection_counts
+            assert not target.rejections
     slow = drive(runs[-1])
     assert isinstance(slow, WorkerTarget)
     assert slow.engine.replica.history.last(1)[-1].plan.kind.is_async
@@ -46,7 +46,7 @@ def test_mutated_conversations_violate_no_invariant() -> None:
             continue
         machine = target.machine
         rounds += machine.replica is not None and machine.replica.position.round > 1
-        for kind, count in machine.members.departures.rejection_counts.items():
+        for kind, count in target.rejections.items():
             rejections[kind] = rejections.get(kind, 0) + count
     # The mutations must cause rejections, but many conversations must still reach the rounds.
     assert rounds > 100

@@ -9,8 +9,9 @@ from cluster import make_cluster
 from recovery_scenarios import replica_report
 from scripted_server import ScriptedServer
 
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.global_model_replica import state_checksum
-from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
+from loscar_core.protocol.messages import SnapshotRequest
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
@@ -31,10 +32,9 @@ def test_worker_does_not_report_the_checksum_of_a_partly_overwritten_model() -> 
     ("kind", "selection"),
     [(RoundKind.FINAL, SelectionKind.RANGE), (RoundKind.END, SelectionKind.ALL)],
 )
-def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
+def test_recovery_rejects_history_that_would_prevent_the_run_from_ending(
     kind: RoundKind, selection: SelectionKind
 ) -> None:
-    """No worker is rejected for reporting such rounds, because all workers might report them."""
     old = ScriptedServer(num_parameters=100).start(1, 2, 3)
     for _ in range(5):
         for peer in (1, 2, 3):
@@ -51,9 +51,4 @@ def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
         new.hello(peer, **report)
     donor = next(peer for peer in (1, 2, 3) if new.last(peer, SnapshotRequest))
     new.send(donor, replace(header, **forged))
-    new.send(donor, SnapshotChunk(SnapshotKind.REPLICA, 0, 100, state.vector.tobytes()))
-    new.ready(1, 2, 3)
-    new.tick(new.now + 10)
-    assert not new.closed
-    assert new.machine.current_round is not None
-    assert new.machine.current_round.plan.kind is RoundKind.TRAIN
+    assert isinstance(new.error(donor), MalformedMessageError)

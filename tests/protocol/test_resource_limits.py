@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-
 import numpy as np
 import pytest
 from scripted_server import ScriptedServer, incarnation, layout
@@ -12,12 +10,9 @@ from loscar_core.errors import ModelMismatchError, RejectedError
 from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, Ready, ResyncRequest, Welcome
 from loscar_core.protocol.model_layout import require_same_layout
-from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member_table import SPARE_WORKER_SLOTS
-from loscar_core.server.phases.base import ServerPhase
-from loscar_core.server.recovery.source_selection import ReplicaReport
 
 
 def test_slots_of_departed_workers_are_reused() -> None:
@@ -32,18 +27,6 @@ def test_slots_of_departed_workers_are_reused() -> None:
     welcome = server.last(5000, Welcome)
     assert welcome is not None
     assert len(welcome.roster) <= 2 + 3 + SPARE_WORKER_SLOTS + 1
-
-
-def test_recovery_keeps_a_bounded_number_of_reports_from_departed_workers() -> None:
-    server = ScriptedServer(limits={"max_workers": 20, "min_workers": 3})
-    term_history = TermHistory(((1, 1),))
-    for i in range(200):
-        server.hello(
-            1 + i, f"passer-by {i}", position=Position(1, 5), digest=7, term_history=term_history, members=3, term=1
-        )
-        server.send(1 + i, Leave(LeaveReason.LEFT))
-    assert server.machine.phase is ServerPhase.RECOVERING
-    assert sum(type(o) is ReplicaReport and o.digest == 7 for o in gc.get_objects()) <= 20
 
 
 def test_slots_stay_reserved_when_nearly_all_workers_disconnect() -> None:

@@ -193,10 +193,8 @@ def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
     assert (server.machine.phase, server.machine.ending.stop_reason, server.round) == ("finished", "enough", 1)
 
 
-@pytest.mark.parametrize(("term", "num_relaying", "stops"), [(0, 3, False), (1, 1, False), (1, 2, True)])
-def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
-    term: int, num_relaying: int, stops: bool
-) -> None:
+@pytest.mark.parametrize(("term", "num_relaying", "stops"), [(0, 3, False), (1, 1, True)])
+def test_relayed_stop_needs_an_earlier_server(term: int, num_relaying: int, stops: bool) -> None:
     """No worker has a join URL with permission to stop the run."""
     server = ScriptedServer()
     hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, server.layout, 0, term=term)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -31,6 +30,7 @@ from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.effects import StreamRejected
 from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -202,9 +202,7 @@ def test_worker_checkpoint_round_trips(worker: SimWorker) -> None:
         assert record.sent.tobytes() == restored_record.sent.tobytes(), (
             "the values must be decoded as the server decodes them"
         )
-    # The checkpoint omits the values that the last round replaced.
-    hello = replace(original.make_hello(), previous_checksum=None)
-    assert hello == _hello_with_incarnation(restored, original.membership.incarnation)
+    assert original.make_hello() == _hello_with_incarnation(restored, original.membership.incarnation)
     assert original.contribution_log.outstanding == restored.contribution_log.outstanding == 1
 
 
@@ -385,7 +383,7 @@ def test_resumed_worker_skips_the_open_round_that_its_predecessor_contributed_to
         <= at_save + (dead.progress - progress_at_save) + successor.progress + 0.5
     ).all()
     cluster.run()
-    assert not cluster.machine.members.departures.rejection_counts
+    assert not any(isinstance(event, StreamRejected) for event in cluster.events)
 
 
 def test_contribution_included_in_a_term_after_the_checkpoint_is_not_counted_twice() -> None:

@@ -116,9 +116,8 @@ def test_run_ends_on_a_stop_request(by: str) -> None:
     assert server.logged(fx.RunFinished)[-1].reason == "max steps"
 
 
-@pytest.mark.parametrize("num_false_reports", [1, 3])
-def test_briefly_false_step_count_does_not_advance_the_run(num_false_reports: int) -> None:
-    """With --max-steps, every learning rate follows the step count of the fastest worker."""
+def test_step_count_follows_the_fastest_worker_that_has_caught_up() -> None:
+    """With --max-steps, every learning rate follows this count."""
     server = ScriptedServer(config={"max_steps": 100}).start(1, 2)
 
     def report_steps(peer: int, steps: int) -> int:
@@ -127,13 +126,10 @@ def test_briefly_false_step_count_does_not_advance_the_run(num_false_reports: in
         assert reply is not None
         return reply.steps
 
-    for steps in range(0, 40, 2):
-        server.tick(server.now + 2.0)
-        assert report_steps(1, steps) == max(0, steps - 2)
-        if steps == 20:
-            assert [report_steps(2, 10**9) for _ in range(num_false_reports)] == [steps - 2] * num_false_reports
-        else:
-            report_steps(2, 0)
+    server.hello(3)  # Its count may be from before a rollback.
+    assert [report_steps(1, 20), report_steps(2, 5), report_steps(3, 90)] == [20, 20, 20]
+    server.drop(1)
+    assert report_steps(2, 6) == 6
 
 
 def test_worker_with_a_conflicting_final_replica_is_not_counted_as_synced() -> None:
@@ -154,21 +150,6 @@ def test_worker_with_a_conflicting_final_replica_is_not_counted_as_synced() -> N
     assert not server.machine.all_workers_synced
     server.ready(3)
     assert server.machine.all_workers_synced
-
-
-def test_persistently_false_step_count_advances_the_run_only_gradually() -> None:
-    """The worker is indistinguishable from a fast machine that resumed from a checkpoint."""
-    server = ScriptedServer(config={"max_steps": 10**6}).start(1, 2)
-    fractions = []
-    for _ in range(20):
-        server.tick(server.now + 2.0)
-        server.send(2, Heartbeat(0, 0, WorkerReport(steps=10**9)))
-        reply = server.last(2, HeartbeatReply)
-        assert reply is not None
-        fractions.append(reply.steps / 10**6)
-    assert fractions[2] <= 0.125
-    assert fractions[8] <= 0.5
-    assert fractions[-1] >= 1.0
 
 
 def test_micro_batch_report_does_not_advance_a_run_that_does_not_split_work() -> None:

@@ -1,16 +1,19 @@
-"""Tests in which a new worker starts the run afresh on a restarted server before the original workers reconnect."""
+"""Tests in which a restarted server trains before the workers with the run's latest state have reconnected."""
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 from cluster import Cluster
-from recovery_scenarios import replica_report, server_after_rounds
-from scripted_server import ScriptedServer
+from recovery_scenarios import RecoveryScenario, replica_report, server_after_rounds
 
-from loscar_core.errors import RejectedError
+from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import Goodbye, LeaveReason, SnapshotKind, SnapshotRequest
+from loscar_core.protocol.term_history import Position
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.effects import SteppedDown
 from loscar_core.server.phases.base import ServerPhase
 
 
@@ -19,7 +22,7 @@ from loscar_core.server.phases.base import ServerPhase
 def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return: int) -> None:
     """This holds even if the unconfirmed run has more rounds, and whichever original worker reconnects first."""
     report = replica_report(server_after_rounds(rounds, 1, 2, value=1.0))
-    server = server_after_rounds(60, 9, value=2.0)
+    server = server_after_rounds(60, 9, value=2.0, start_id=7)
     fresh_report = replica_report(server)
     server.hello(first_to_return, **report)
     assert server.machine.phase is ServerPhase.RECOVERING
@@ -37,7 +40,7 @@ def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return:
 
 def test_unconfirmed_run_is_recovered_if_the_original_worker_leaves_again() -> None:
     report = replica_report(server_after_rounds(3, 1, 2, value=1.0))
-    server = server_after_rounds(5, 9, value=2.0)
+    server = server_after_rounds(5, 9, value=2.0, start_id=7)
     fresh_report = replica_report(server)
     server.hello(1, **report)
     server.drop(1)
@@ -63,7 +66,7 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_delay_the_recovery() -> No
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round == 2)
     for worker in run.workers[:2]:
         run.cut(worker)
-    run.retried_errors, run.workers = (RejectedError,), old
+    run.workers = old
     for _ in range(4):
         for worker in old:
             if worker.stream is None:
@@ -75,25 +78,76 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_delay_the_recovery() -> No
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 10)
 
 
-def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
-    """Three of five workers hold the last round, in which a fourth worker took part.
+@pytest.mark.parametrize("rounds", [3, 400], ids=["shorter", "much longer"])
+def test_worker_of_the_original_run_is_refused_after_the_recovery_timeout(rounds: int) -> None:
+    """It keeps its replica, however far the new run has come, and the status says how to recover it."""
+    report = replica_report(server_after_rounds(5, 1, 2, value=1.0))
+    server = server_after_rounds(rounds, 9, value=2.0, start_id=7)
+    server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    server.hello(1, **report)
+    assert isinstance(server.error(1), RoundMismatchError)
+    assert 1 not in server.sent
+    assert "that run was started again" in server.machine.accountant.account.warnings[-1]
 
-    The fifth worker stopped much earlier, so its report must not substitute for that of the late third worker.
-    """
-    server = ScriptedServer().start(1, 2, 3, 4, 5)
-    report = {}
-    for rounds, peers in (1, (1, 2, 3, 4, 5)), (3, (1, 2, 3, 4)), (1, (1, 2, 3, 4)):
-        for _ in range(rounds):
-            for peer in peers:
-                server.contribute(peer)
-        report[server.round] = replica_report(server)
-        if 5 in peers:
-            server.drop(5)
-    assert [h["members"] for h in report.values()] == [5, 4, 4]
-    report[1]["members"] = 4  # Pretend that another worker was absent in that round.
-    restarted = ScriptedServer()
-    for peer, round_ in (5, 1), (4, 4), (1, 5), (2, 5):
-        restarted.hello(peer, **report[round_])
-        assert restarted.machine.phase is ServerPhase.RECOVERING
-    restarted.hello(3, **report[5])
-    assert any(restarted.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA) for peer in (1, 2, 3))
+
+def reconnect_all(run: Cluster, seconds: int) -> None:
+    for _ in range(seconds):
+        for worker in run.workers:
+            if worker.stream is None:
+                run.connect(worker)
+        run.drain()
+        run.tick(1.0)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True], ids=["no checkpoint", "old checkpoint"])
+def test_new_worker_that_trained_first_follows_the_original_run(has_checkpoint: bool) -> None:
+    limits = ServerLimits(worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=60.0, start_delay_s=0.5)
+    run = Cluster(2, RunConfig(density=1.0, local_steps=1), limits=limits, with_oracle=False)
+    run.connect_all()
+    run.run(until=lambda: all(w.merged_round >= 3 for w in run.workers))
+    if has_checkpoint:
+        run.save()
+    run.run(until=lambda: all(w.merged_round >= 20 for w in run.workers))
+    run.kill_server()
+    run.start_server()
+    old, run.workers = run.workers, []
+    latest = max((w.engine.replica.copy() for w in old), key=lambda replica: replica.position)
+    new = run.add_worker("new")
+    run.connect(new)
+    run.run(until=lambda: new.merged_round >= 10)
+    run.workers += old
+    reconnect_all(run, 4)
+    assert run.machine.replica is not None
+    assert run.machine.replica.digest_at_position(latest.position) == latest.digest
+    run.run(until=lambda: len(run.machine.members.active()) == 3)
+    run.drain()
+    np.testing.assert_array_equal(new.engine.replica.vector, run.machine.replica.vector)
+
+
+def test_server_warns_if_it_continues_without_the_rounds_of_a_late_worker() -> None:
+    run = RecoveryScenario(1, 2)
+    server, entry, vector = run.server, run.report["recent_rounds"][2], np.full(8, 3.0, np.float32)
+    earlier = {"position": entry.position, "digest": entry.digest, "recent_rounds": run.report["recent_rounds"][:3]}
+    run.reconnect(1, **earlier, vector_checksum=state_checksum(vector, run.state.buffers))
+    server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    run.send_snapshot(1, vector, **earlier)
+    server.ready(1)
+    for _ in range(2):  # The first tick starts the run, and the second ends the time in which it can be replaced.
+        server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    run.reconnect(2)
+    assert server.machine.phase is ServerPhase.RUNNING
+    assert server.machine.accountant.account.warnings == (
+        "the run continues without rounds 4 to 6, which worker w2 held",
+    )
+
+
+def test_server_steps_down_for_a_later_term_once_it_has_no_workers() -> None:
+    server = server_after_rounds(3, 1, value=1.0)
+    server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    later = replica_report(server) | {"term": 2, "position": Position(2, 4)}
+    server.hello(2, **later)
+    assert isinstance(server.error(2), RoundMismatchError)
+    assert server.logged(SteppedDown) == []
+    server.drop(1)
+    server.hello(3, **later)
+    assert len(server.logged(SteppedDown)) == 1

@@ -242,9 +242,8 @@ def join(
 
     def make_servers() -> ServerGroup:
         """Create the worker's side of the run. With several ranks, only rank 0 calls this."""
-        secret = os.urandom(16)
-        incarnation = make_incarnation_id(secret, os.urandom(16))
-        request = JoinRequest(worker_name, secret, incarnation, slot, run_id, seen_end_marker)
+        incarnation = make_incarnation_id(os.urandom(16))
+        request = JoinRequest(worker_name, incarnation, slot, run_id, seen_end_marker)
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
         return make_server_group(flat_model, request, connection_options, SessionHooks(on_round, observer))

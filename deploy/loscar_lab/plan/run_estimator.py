@@ -221,8 +221,8 @@ class RunEstimate:
 
         A worker holds a replica, the indices, values and payloads of a few rounds, and the averages
         that arrive during one step. The server holds the global model, a copy for downloads, and all updates of a
-        round. Depending on the model's size, a worker also holds the sum of its unconfirmed updates, and the server
-        holds the error-feedback residual and a copy of the model for each straggler.
+        round. Depending on the model's size, the server also holds the error-feedback residual and a copy of the model
+        for each straggler.
         """
         d, k = self.scenario.num_parameters, self.coordinates
         policy = MemoryPolicy.for_model(d)
@@ -231,13 +231,7 @@ class RunEstimate:
         pending_values = min(d, k * max(group.step_s for group in self.scenario.groups) / self.round_s)
         if policy.spills_to_disk:  # The excess of pending values goes to disk.
             pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d)
-        worker = (
-            (4 if policy.works_in_ranges else 8) * d
-            + 36 * k
-            + round(4 * pending_values)
-            + 3 * self.payload
-            + selection_bytes
-        )
+        worker = 4 * d + 36 * k + round(4 * pending_values) + 3 * self.payload + selection_bytes
         server = (
             (12 if low_precision and not policy.residual_on_disk else 8) * d
             + (16 if low_precision else 12) * k

@@ -103,8 +103,6 @@ STEP_TIME_WINDOW_STEPS = 8
 MAX_RTT_SAMPLES = 16
 STEP_RATE_WINDOW_REPORTS = 6
 """Number of heartbeats over which the step rate is measured: ten seconds by default."""
-STEP_CONFIRMATION_INTERVAL_S = 1.0
-"""Minimum time between the two reports that confirm a worker's step count."""
 
 
 class WorkerSpeedEstimator:
@@ -113,14 +111,9 @@ class WorkerSpeedEstimator:
     Attributes:
         step_s: Seconds per optimizer step, excluding waits; None if not known yet.
         overhead_s: Seconds of sync overhead in the training thread per contribution; 0 if not known yet.
-        steps: The run's step count on this worker, confirmed by two reports. All learning rates may depend on it, so
-            a single wrong report must not change it.
     """
 
     def __init__(self) -> None:
-        self.steps = 0
-        self._unconfirmed_steps = 0
-        self._last_confirmation_s = -math.inf
         self.step_s: float | None = None
         self.overhead_s = 0.0
         self._window_start: WorkerReport | None = None
@@ -140,14 +133,8 @@ class WorkerSpeedEstimator:
         """Shortest recent round-trip time, which excludes queueing behind contributions; 0 if not known yet."""
         return min(self._rtt_samples_s, default=0.0)
 
-    def on_report(self, report: WorkerReport, now: float) -> None:
-        """Update the estimates with a heartbeat's report that arrived at `now` on the server's clock."""
-        self._unconfirmed_steps = min(self._unconfirmed_steps, report.run_steps)
-        self.steps = min(self.steps, report.run_steps)
-        if now >= self._last_confirmation_s + STEP_CONFIRMATION_INTERVAL_S:
-            self.steps = self._unconfirmed_steps
-            self._unconfirmed_steps = report.run_steps
-            self._last_confirmation_s = now
+    def on_report(self, report: WorkerReport) -> None:
+        """Update the estimates with a heartbeat's report."""
         previous_s = self._reports[-1].elapsed_s if self._reports else 0.0
         if report.elapsed_s > previous_s + 1e-3:
             self._reports.append(report)

@@ -207,11 +207,11 @@ class MemberStats:
         self.latency_s = previous.latency_s
         self.recent_latency_s = previous.recent_latency_s
 
-    def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None, now: float) -> None:
+    def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None) -> None:
         """Store a worker's heartbeat. Its staleness is measured against `committed_round`, unless that is None."""
         self.merged_round = heartbeat.round
         self.report = heartbeat.report
-        self.speed.on_report(heartbeat.report, now)
+        self.speed.on_report(heartbeat.report)
         if committed_round is not None:
             self.staleness = max(0, committed_round - heartbeat.round)
 

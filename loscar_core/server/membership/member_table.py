@@ -11,9 +11,7 @@ from loscar_core.protocol.inclusion_table import EVICTED_ENTRIES_KEY
 from loscar_core.protocol.messages import Hello, LeaveReason, RosterChange, SlotAssignment
 from loscar_core.protocol.worker_identity import (
     INCARNATION_ID_BYTES,
-    SECRET_DERIVED_ID_PREFIX,
-    is_id_derived_from_secret,
-    verify_incarnation_secret,
+    RESUMABLE_ID_PREFIX,
     worker_id_of,
 )
 from loscar_core.server.config import ServerLimits
@@ -43,14 +41,12 @@ class DepartureLog:
     Attributes:
         recent: The latest departures, oldest first.
         counts: Number of departures by reason.
-        rejection_counts: Number of streams that were closed with an error, by the name of the error class.
         last_s: Server time of the latest departure, or of the server's start.
     """
 
     def __init__(self, now: float) -> None:
         self.recent: deque[Departure] = deque(maxlen=256)
         self.counts: dict[LeaveReason, int] = {}
-        self.rejection_counts: dict[str, int] = {}
         self.last_s = now
         self._stats: dict[bytes, MemberStats] = {}  # By worker ID, oldest departure first.
         self._superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_REPLACED_WORKERS)
@@ -68,10 +64,6 @@ class DepartureLog:
         self.counts[reason] = self.counts.get(reason, 0) + 1
         return departure
 
-    def count_rejection(self, error: Exception) -> None:
-        key = type(error).__name__
-        self.rejection_counts[key] = self.rejection_counts.get(key, 0) + 1
-
     def is_superseded(self, incarnation: bytes) -> bool:
         return incarnation in self._superseded
 
@@ -84,34 +76,29 @@ class NameRegistry:
 
     def __init__(self) -> None:
         self.by_name: dict[str, Member] = {}
-        self._suffixed: dict[str, Member] = {}  # Members with a name of the form `name~2`.
+        self._by_worker_id: dict[bytes, Member] = {}
         self._conflict_since_s: dict[bytes, float] = {}  # First attempt of each incarnation whose name was taken.
 
     def add(self, member: Member) -> None:
-        self.by_name[member.name] = member
-        if "~" in member.name:
-            self._suffixed[member.name] = member
+        self.by_name[member.name] = self._by_worker_id[member.worker_id] = member
 
     def remove(self, member: Member) -> None:
-        del self.by_name[member.name]
-        self._suffixed.pop(member.name, None)
+        del self.by_name[member.name], self._by_worker_id[member.worker_id]
 
     def resolve(self, hello: Hello, lease_s: float, now: float) -> str:
         """Return the name that a joining worker gets.
 
-        A name that is in use passes to another process only if that process has the holder's secret. Any other process
+        A name that is in use passes only to another process of the same worker. Any other process
         gets a numbered name such as `name~2`. A new process first waits for one lease, because the holder may be its
         own predecessor, whose exit the server has not noticed yet.
 
         Raises:
             RejectedError: If the worker has to wait and try again.
         """
-        namesakes = [member for name, member in self._suffixed.items() if name.rpartition("~")[0] == hello.name]
+        if (same_worker := self._by_worker_id.get(worker_id_of(hello.incarnation))) is not None:
+            return same_worker.name
         holder = self.by_name.get(hello.name)
-        for member in namesakes if holder is None else [*namesakes, holder]:
-            if member.incarnation == hello.incarnation or is_id_derived_from_secret(hello.secret, member.incarnation):
-                return member.name
-        if holder is None or not holder.incarnation.startswith(SECRET_DERIVED_ID_PREFIX):
+        if holder is None or not holder.incarnation.startswith(RESUMABLE_ID_PREFIX):
             return hello.name
         since_s = self._conflict_since_s.setdefault(hello.incarnation, now)
         while len(self._conflict_since_s) > MAX_REMEMBERED_NAME_CONFLICTS:
@@ -122,9 +109,8 @@ class NameRegistry:
                 f"the name {hello.name!r} belongs to a worker that was last seen {now - holder.last_seen_s:.0f} s ago; "
                 f"if that worker is still connected in {remaining_s:.0f} s, this worker gets another name"
             )
-        taken = {member.name for member in namesakes}
         candidates = (f"{hello.name}~{number}" for number in count(2))
-        return next(name for name in candidates if name not in taken)
+        return next(name for name in candidates if name not in self.by_name)
 
 
 class WorkerSlotTable:
@@ -248,7 +234,7 @@ class MemberTable:
             insists_on_slot: Whether to reject the worker if its requested slot is taken. Otherwise it gets another.
 
         Raises:
-            MalformedMessageError: If the incarnation is invalid or another worker's, or a round has no term.
+            MalformedMessageError: If the incarnation is invalid, or a round has no term.
             SupersededError: If a newer process has replaced this one.
             RejectedError: If the server is full, or the name or the requested slot belongs to another worker.
             ConfigError: If the name, the slot or the incarnation is not an allowed value.
@@ -257,7 +243,6 @@ class MemberTable:
             raise MalformedMessageError(
                 f"incarnation must be {INCARNATION_ID_BYTES} bytes, got {len(hello.incarnation)}"
             )
-        verify_incarnation_secret(hello.secret, hello.incarnation)
         if hello.position.round > 0 and hello.position.term == 0:
             raise MalformedMessageError(f"the hello reports round {hello.position.round} without a term")
         if not 0 < len(hello.name) <= MAX_WORKER_NAME_LENGTH or not hello.name.isprintable():

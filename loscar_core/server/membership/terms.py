@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.worker_identity import worker_id_of
-from loscar_core.server.config import ServerLimits
-
-MAX_PLAUSIBLE_TERM_JUMP = 1 << 32
-"""Largest amount by which a reported term may exceed the known terms. A false report could exhaust the term numbers."""
 
 
 class TermTracker:
@@ -19,12 +13,10 @@ class TermTracker:
         highest_seen: The latest term that any worker or checkpoint has reported.
     """
 
-    def __init__(self, limits: ServerLimits, highest_seen: int = 0) -> None:
+    def __init__(self, highest_seen: int = 0) -> None:
         self.current = highest_seen + 1
         self.highest_seen = highest_seen
-        self._limits = limits
         self._announced_to: set[bytes] = set()  # Incarnations that learned the current term from this server.
-        self._reports: dict[bytes, float] = {}  # Time of each worker's first report of a later term.
 
     def start_term(self, state: GlobalModelReplica) -> bool:
         """Open the term after all known terms and that of `state`, and return whether the current term has changed."""
@@ -40,17 +32,10 @@ class TermTracker:
     def on_hello(self, hello: Hello) -> bool:
         """Record the terms in a hello, and return whether another server has opened the current term or a later one."""
         self.highest_seen = max(self.highest_seen, hello.term, hello.position.term)
-        self._reports.clear()
         return hello.term >= self.current and hello.incarnation not in self._announced_to
 
     def mark_term_announced(self, incarnation: bytes) -> None:
         self._announced_to.add(incarnation)
-
-    def check(self, hello: Hello) -> None:
-        """Raise `RoundMismatchError` if a worker reports an implausibly high term."""
-        known, reported = max(self.current, self.highest_seen), max(hello.term, hello.position.term)
-        if reported > known + MAX_PLAUSIBLE_TERM_JUMP:
-            raise RoundMismatchError(f"{hello.name} reports term {reported}, far beyond the latest known term {known}")
 
     def stale_reason(self, hello: Hello, state: GlobalModelReplica | None, *, no_workers: bool) -> str | None:
         """Return why a worker's hello implies that this server is stale, or None if it does not.
@@ -68,17 +53,3 @@ class TermTracker:
             # Another process has used the same term number, since no worker can be ahead of its server.
             return f"{hello.name} holds round {position.round} of another server; this one is at {state.position.round}"
         return None
-
-    def confirm_later_term(self, hello: Hello, state: GlobalModelReplica | None, now: float) -> bool:
-        """Record a worker's report of a later term, and return whether this server has to step down.
-
-        A majority of the last round's contributors confirms the term. So does a single contributor that keeps reporting
-        it for the recovery timeout.
-        """
-        contributors = {} if state is None else state.inclusion.workers_last_included_in(state.position.round)
-        worker_id = worker_id_of(hello.incarnation)
-        if worker_id in contributors:
-            since_s = self._reports.setdefault(worker_id, now)
-            if now >= since_s + self._limits.recovery_timeout_s:
-                return True
-        return 2 * len(self._reports) > len(contributors) or not contributors

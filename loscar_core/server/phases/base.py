@@ -12,7 +12,7 @@ from loscar_core.backports import StrEnum
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.data.sample_dispatcher import DataDispatcher
-from loscar_core.errors import ConfigError, DivergedError, JoinUrlRevokedError, LoscarError
+from loscar_core.errors import ConfigError, DivergedError, JoinUrlRevokedError, LoscarError, RoundMismatchError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
@@ -20,6 +20,7 @@ from loscar_core.protocol.messages import (
     Goodbye,
     Hello,
     LeaveReason,
+    LogMessage,
     ServerMessage,
     Welcome,
     WorkerMessage,
@@ -32,10 +33,8 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.recovery.source_selection import StateId
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_termination import RunEndState
-from loscar_core.server.step_counter import StepCounter
 
 
 class ServerPhase(StrEnum):
@@ -69,11 +68,11 @@ PHASE_TRANSITIONS: dict[ServerPhase, dict[ServerPhase, str]] = {
     },
     ServerPhase.SYNCING: {
         ServerPhase.RUNNING: "enough members are ready",
-        ServerPhase.RECOVERING: "a worker joins with a conflicting replica",
+        ServerPhase.RECOVERING: "a worker joins with a later replica while the run is unconfirmed",
         ServerPhase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
     },
     ServerPhase.RUNNING: {
-        ServerPhase.RECOVERING: "workers join with a conflicting replica while the run is unconfirmed",
+        ServerPhase.RECOVERING: "a worker joins with a later replica while the run is unconfirmed",
         ServerPhase.FINISHED: "the last round is committed, or no worker is left for it",
     },
     ServerPhase.FINISHED: {},
@@ -85,10 +84,11 @@ class ServerState:
     """The state that the server has in every phase, and the operations that phase handlers may perform on it.
 
     Attributes:
+        own_start_id: The `start_id` that the run has if it starts on this server.
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
         micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
-        step_counter: The run's step count according to the members' heartbeats.
+        reported_steps: The run's largest step count in the members' local models, which are ahead of the global model.
         accountant: Keeps the workers' shares, the losses and the warnings for the run's status.
         now: Server time of the current event, in seconds.
         effects: The effects that the current event has produced so far.
@@ -100,13 +100,14 @@ class ServerState:
         self.config = config
         self.limits = limits
         self.run_id = run_id
+        self.own_start_id = config.start_id
         self.phase = ServerPhase.WAITING
         self.layout: Layout | None = None
         self.ending = RunEndState()
-        self.step_counter = StepCounter()
+        self.reported_steps = 0
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
-        self.terms = TermTracker(limits)
+        self.terms = TermTracker()
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
         self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
         self.now = now
@@ -127,7 +128,7 @@ class ServerState:
         """The run's step count, including the steps that the members have not sent yet."""
         if self.config.split_work:
             return self.micro_batches.ledger.end // TICKS_PER_STEP
-        return max(self.step_counter.steps, 0 if self.replica is None else self.replica.steps)
+        return max(self.reported_steps, 0 if self.replica is None else self.replica.steps)
 
     @property
     def total_steps(self) -> int | None:
@@ -155,6 +156,13 @@ class ServerState:
         """Whether the server's global model includes a committed round, or the run has finished."""
         return self.phase is ServerPhase.FINISHED or (self.replica is not None and self.replica.position.round > 0)
 
+    @property
+    def num_workers_awaited_at_start(self) -> int:
+        """Number of workers that still have to join or receive the model before the run starts."""
+        if self.phase is ServerPhase.SYNCING:
+            return sum(not member.is_ready for member in self.members.workers())
+        return max(0, (self.limits.min_workers or 0) - len(self.members)) if self.phase is ServerPhase.WAITING else 0
+
     def emit(self, *effects: fx.ServerEffect) -> None:
         self.effects += effects
 
@@ -168,9 +176,11 @@ class ServerState:
     def debug(self, text: str) -> None:
         self.effects.append(fx.LogLine(text, is_debug=True))
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: str, *members: Member | None) -> None:
+        """Log a warning and keep it for the status. Also send it to the logs of those `members` that are connected."""
         self.accountant.add_warning(text)
         self.effects.append(fx.LogLine(text, is_warning=True))
+        self.effects += [fx.SendToPeers((member.peer,), LogMessage(text)) for member in members if member is not None]
 
     def send(self, member: Member, message: ServerMessage) -> None:
         self.effects.append(fx.SendToPeers((member.peer,), message))
@@ -178,7 +188,8 @@ class ServerState:
     def send_welcome(self, member: Member) -> None:
         if self.phase is ServerPhase.SYNCING:  # Only this phase has to distinguish its own term from another server's.
             self.terms.mark_term_announced(member.incarnation)
-        expects_recovery = self.handler.is_recovering or member.hello.term > self.terms.current
+        hello = member.hello
+        expects_recovery = self.handler.is_recovering or hello.term > self.terms.current or hello.position.term > 0
         self.send(
             member,
             Welcome(
@@ -190,7 +201,7 @@ class ServerState:
                 lease_s=self.limits.worker_timeout_s,
                 roster=tuple(incarnation or b"" for incarnation in self.members.slots.roster),
                 elapsed_s=self.handler.elapsed_s(self.now),
-                pending_workers=self.handler.num_workers_awaited_at_start,
+                pending_workers=self.num_workers_awaited_at_start,
                 recovering=self.replica is None and expects_recovery,
                 steps=self.run_steps,
                 stop_denied=not member.caller.may_stop,
@@ -199,9 +210,25 @@ class ServerState:
         if self.ending.stop_request is not None:
             self.send(member, self.ending.stop_request)
 
+    def must_discard(self, hello: Hello) -> bool:
+        """Return whether a worker's replica precedes a rollback, or is from a run that this server has abandoned."""
+        if hello.config is None:
+            return False
+        was_abandoned = hello.is_from_another_start(self.config) and hello.config.start_id == self.own_start_id
+        return was_abandoned or hello.generation < self.config.generation
+
+    def check_same_start(self, hello: Hello) -> None:
+        """Raise RoundMismatchError if a catch-up would replace a worker's replica by an unrelated model."""
+        if hello.is_from_another_start(self.config):
+            text = (
+                f"worker {hello.name} holds round {hello.position.round} of a run with this name, but that run was "
+                "started again: to recover it, stop the other workers and restart this server without its checkpoints"
+            )
+            self.accountant.add_warning(text)
+            raise RoundMismatchError(text)
+
     def reject_peer(self, peer: int, error: LoscarError) -> None:
         """Close a stream with an error, and remove its member if it has one."""
-        self.members.departures.count_rejection(error)
         self.effects += [fx.StreamRejected(peer, error), fx.CloseStream(peer, error=error)]
         member = self.members.by_peer.get(peer)
         if member is not None:
@@ -227,7 +254,8 @@ class ServerState:
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
         self.micro_batches.on_leave(member.incarnation, self.now, may_return=may_return)
         self.accountant.progress_rate.restart()
-        self.step_counter.on_member_left(member.stats.speed.steps)
+        if member.stats.report.run_steps >= self.reported_steps:
+            self.reported_steps = 0  # Its unsent steps may never arrive.
         self.handler.on_member_left(member, permanently=permanently)
 
     def future_deadlines(self, *times: float) -> list[float]:
@@ -316,16 +344,9 @@ class PhaseHandler:
         return ends_with_async_round(hello.recent_rounds)
 
     def should_adopt_worker_replica(self, hello: Hello) -> bool:
-        """Return whether the server has to discard its global model in favor of a joining worker's copy.
-
-        Raises:
-            RejectedError: If the worker's copy conflicts with the server's, but too few workers hold it so far.
-        """
-        return False
-
-    def abandon_replica(self) -> frozenset[StateId]:
-        """Give up the server's global model, and return the states of the runs that it has abandoned."""
-        return frozenset()
+        """Return whether a joining worker's replica makes the server give up its own model and begin a recovery."""
+        has_replica = hello.position.round > 0 and not self.is_straggler_replica(hello)
+        return has_replica and not (self.is_recovering or self.server.has_committed_model)
 
     def elapsed_s(self, now: float) -> float:
         """Return the run time in seconds, or -1 before round 1."""
@@ -334,11 +355,8 @@ class PhaseHandler:
     def find_reason_to_end(self) -> str | None:
         """Return why the run can end now that a worker has taken its last step, or None if it has to continue."""
 
-    @property
-    def num_workers_awaited_at_start(self) -> int:
-        """Number of workers that still have to join or receive the model before the run starts."""
-        return 0
-
     def num_workers_awaited_by(self, member: Member) -> int:
         """Return the number of workers that `member` is waiting for."""
+        if self.server.phase in (ServerPhase.WAITING, ServerPhase.SYNCING):
+            return self.server.num_workers_awaited_at_start
         return sum(not m.stats.report.done for m in self.members.workers()) if member.stats.report.done else 0

@@ -1,12 +1,16 @@
 """Obtains the global model for a server that has none (rule R5 in proto/SPEC.md).
 
-A new run takes its initial model from a worker or a file. An existing run is recovered from a worker's replica (its
-replica), which `choose_recovery_source` selects, or from the server's checkpoint.
+A new run takes its initial model from a worker or a file. An existing run continues from the latest state that a
+worker or the server's checkpoint holds. Workers are trusted, so the values and all metadata come from one of them.
+
+The server first waits for a majority of the last round's members. Workers keep a contribution until a majority has
+committed its round, so the recovery then undoes only rounds whose contributions they can send again.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -24,21 +28,12 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.worker_identity import worker_id_of
+from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import rounds_to_cover_model
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.training import Training
-from loscar_core.server.recovery.source_selection import (
-    RecoverySource,
-    ReplicaReport,
-    StateId,
-    choose_recovery_source,
-    deprioritize_discarded_runs,
-    majority_snapshot_metadata,
-)
-from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.snapshot_receiver import IncomingWorkerSnapshot
 
 MAX_LISTED_WORKERS = 8
@@ -50,7 +45,7 @@ class Recovery(PhaseHandler):
     Args:
         is_recovering: Whether the run already exists. Otherwise it starts on this server.
         checkpoint: This server's saved state, if any. It is used unless the workers hold a later state.
-        abandoned: The states of runs that this server started and then abandoned.
+        abandoned: The position of the model that this server has given up for a worker's replica, if any.
     """
 
     def __init__(
@@ -59,16 +54,13 @@ class Recovery(PhaseHandler):
         *,
         is_recovering: bool = False,
         checkpoint: SavedState | None = None,
-        abandoned: frozenset[StateId] = frozenset(),
+        abandoned: Position | None = None,
     ) -> None:
         super().__init__(server)
         self.is_recovering = is_recovering
         self._checkpoint = checkpoint
         self._abandoned = abandoned
-        self._choice: RecoverySource | None = None
-        self._considered: frozenset[StateId] = frozenset()  # The states that workers held at the latest choice.
-        self._reports: dict[int, ReplicaReport] = {}
-        self._all_reports: dict[bytes, ReplicaReport] = {}  # The latest report of each worker, even if it has left.
+        self._is_confirmed = False  # Whether a majority of several workers has agreed on the chosen state.
         self._since_s = server.now  # Start of the wait for a majority.
         self._transfer: IncomingWorkerSnapshot | None = None
         self._interrupted: IncomingWorkerSnapshot | None = None  # The last upload, if its stream has ended.
@@ -77,28 +69,15 @@ class Recovery(PhaseHandler):
     def on_enter(self) -> None:
         for member in self.members.by_peer.values():
             member.become_joining()
-            self._record_report(member)
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         if self.server.phase is ServerPhase.FINISHED:
             self.server.dismiss(member, LeaveReason.FINISHED, "the run was ended before it began")
-        elif self.is_recovering:
-            if len(self.members) == 1 and self._checkpoint is not None:
-                self._since_s = self.now
-            self._record_report(member)
-
-    def _record_report(self, member: Member) -> None:
-        """Record which state of the global model a joining worker says that it holds, if any."""
-        if member.hello.has_model_state:
-            report = ReplicaReport.from_hello(member.peer, member.hello)
-            worker_id = worker_id_of(member.incarnation)
-            self._all_reports.pop(worker_id, None)
-            self._reports[member.peer] = self._all_reports[worker_id] = report
-            if len(self._all_reports) > self.limits.max_workers:
-                del self._all_reports[next(iter(self._all_reports))]
+        elif len(self.members) == 1 and self._checkpoint is not None:
+            self._since_s = self.now
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
-        if self._reports.pop(member.peer, None) is not None and not self._holders():
+        if member.hello.has_model_state and not self._holders():
             self._since_s = self.now  # Give the last holder of a replica time to reconnect.
         if self._transfer is not None and self._transfer.peer == member.peer:
             self._interrupted = self._transfer if self._transfer.filled and not permanently else None
@@ -108,21 +87,12 @@ class Recovery(PhaseHandler):
         if self.server.phase is ServerPhase.WAITING and not self.members.by_peer:
             self.server.layout = None  # No remaining worker has this model.
 
-    def _holders(self) -> list[ReplicaReport]:
-        """Return the reports of the connected workers whose replica includes a committed round."""
-        return [report for report in self._reports.values() if report.position.round > 0]
-
-    @property
-    def num_workers_awaited_at_start(self) -> int:
-        num_workers, min_workers = len(self.members), self.limits.min_workers or 0
-        return max(0, min_workers - num_workers) if self.server.phase is ServerPhase.WAITING else 0
-
-    def num_workers_awaited_by(self, member: Member) -> int:
-        return (
-            self.num_workers_awaited_at_start
-            if self.server.phase is ServerPhase.WAITING
-            else super().num_workers_awaited_by(member)
-        )
+    def _holders(self) -> list[Member]:
+        """Return the workers whose replica has a committed round, and is from the checkpoint's run if there is one."""
+        holders = [member for member in self.members.workers() if member.hello.position.round > 0]
+        if self._checkpoint is None:
+            return holders
+        return [member for member in holders if not member.hello.is_from_another_start(self._checkpoint.config)]
 
     def advance(self) -> Training | None:
         match self.server.phase:
@@ -175,82 +145,104 @@ class Recovery(PhaseHandler):
 
     @property
     def _majority_deadline_s(self) -> float:
-        """Server time until which recovery waits for a majority of the workers to report the same model state."""
+        """Server time until which recovery waits for a majority of the last round's members."""
         return self._since_s + self.limits.recovery_timeout_s
 
     def _recover(self) -> Training | None:
-        """Request the best replica from its worker, resume from the checkpoint, or keep waiting.
+        """Request the latest replica from its worker, resume from the checkpoint, or keep waiting.
 
         Returns:
             The handler of the training phase if the run resumes from the checkpoint, and otherwise None.
         """
+        saved, holders, min_workers = self._checkpoint, self._holders(), self.limits.min_workers
         timed_out = self.now >= self._majority_deadline_s
-        saved = self._checkpoint
-        self._considered = frozenset((report.position, report.digest) for report in self._reports.values())
-        choice = self._choice = choose_recovery_source(
-            deprioritize_discarded_runs(list(self._reports.values()), self._abandoned),
-            timed_out=timed_out or self._were_missing_workers_restarted(),
-        )
-        num_workers = len(self.members)
-        min_workers = self.limits.min_workers
         joins_ended = self.now >= self.members.join_wait_start_s + self.limits.start_delay_s
-        if choice is not None and len(self._holders()) == 1 and min_workers != 1 and not joins_ended:
-            return None  # More workers may be about to reconnect.
-        if choice is None and saved is None:
-            if timed_out:
+        self._is_confirmed = False
+        if not holders:
+            all_joined = joins_ended if min_workers is None else len(self.members) >= min_workers
+            if saved is None and timed_out:
                 self._restart_as_new_run()
+            elif saved is not None and self.members.by_peer and (all_joined or timed_out):
+                return self._resume_from(saved)
             return None
-        if choice is not None and (saved is None or not saved.replica.descends_from(choice.position, choice.digest)):
-            majority = "" if choice.has_majority else ", which is not a majority"
-            text = f"recovering round {choice.position.round}, confirmed by {choice.confirmations} workers{majority}"
-            self.server.log(text)
-            self._request_snapshot(self.members.by_peer[choice.peer], SnapshotKind.REPLICA)
-            return None
-        # If no worker reports a replica, use the checkpoint once all workers have joined.
-        all_joined = not self._holders() and (num_workers >= min_workers if min_workers is not None else joins_ended)
-        if saved is None or (choice is None and not (num_workers and (all_joined or timed_out))):
-            return None
-        self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
-        self._report_unused_initial_model()
-        return self._run_from(saved)
 
-    def _were_missing_workers_restarted(self) -> bool:
-        """Return whether new processes have taken the names of all workers whose reports are missing."""
+        donor = self._choose_donor(holders)
+        latest = donor.hello
+        num_current = self._count_current_workers(latest)
+        has_majority = 2 * num_current > latest.members
+        if not (has_majority or timed_out or num_current + self._count_restarted_workers() >= latest.members):
+            return None
+        if len(holders) == 1 and min_workers != 1 and not joins_ended:
+            return None  # This worker may have been absent while others joined and trained.
+        self._is_confirmed = has_majority and num_current > 1
+        latest_state = latest.generation, latest.position
+        if saved is not None and (saved.config.generation, saved.replica.position) >= latest_state:
+            return self._resume_from(saved)
+        majority = "" if has_majority else ", which is not a majority"
+        self.server.log(f"recovering round {latest.position.round}, confirmed by {num_current} workers{majority}")
+        self._request_snapshot(donor, SnapshotKind.REPLICA)
+        return None
+
+    def _choose_donor(self, holders: list[Member]) -> Member:
+        """Return a worker with the latest replica. Abandoned and diverged replicas are a last resort."""
+        # A replica that was damaged in a worker's memory has a checksum of its own.
+        num_copies = Counter(member.hello.vector_checksum for member in holders)
+
+        def preference(member: Member) -> tuple[object, ...]:
+            hello = member.hello
+            is_usable = not (self._is_abandoned(hello) or hello.has_diverged)
+            is_fast = not hello.is_bandwidth_limited
+            # A donor that has failed and reconnected has a later stream, so the others are asked first.
+            return is_usable, hello.generation, hello.position, num_copies[hello.vector_checksum], is_fast, -member.peer
+
+        return max(holders, key=preference)
+
+    def _is_abandoned(self, hello: Hello) -> bool:
+        """Return whether a worker's replica is an earlier or the last state of the model that this server gave up."""
+        last = self._abandoned
+        if last is None or hello.is_from_another_start(self.server.config):
+            return False
+        return hello.position.term == last.term and hello.position.round <= last.round
+
+    def _count_current_workers(self, latest: Hello) -> int:
+        """Count the workers that may have been members of the last round of the replica that `latest` describes.
+
+        Workers that are more than one round behind took no part in that round, so they do not know what followed it.
+        """
+        hellos = (member.hello for member in self.members.workers() if member.hello.has_model_state)
+        return sum(
+            hello.position.round >= latest.position.round - 1
+            and not self._is_abandoned(hello)
+            and not (latest.config is not None and hello.is_from_another_start(latest.config))
+            for hello in hellos
+        )
+
+    def _count_restarted_workers(self) -> int:
+        """Count the new processes that have the name of a worker in the checkpoint, which therefore will not return."""
         names = set(self.server.accountant.saved_names.values())
-        num_restarted = sum(m.name in names and m.peer not in self._reports for m in self.members.workers())
-        num_missing = max((report.members for report in self._holders()), default=0) - len(self._reports)
-        return 0 < num_missing <= num_restarted
+        return sum(member.name in names and not member.hello.has_model_state for member in self.members.workers())
+
+    def _resume_from(self, saved: SavedState) -> Training:
+        self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
+        return self._run_from(saved)
 
     def _run_from(self, saved: SavedState) -> Training:
         return Training(
             self.server,
             saved.replica,
-            self._make_unconfirmed_run(),
             config=saved.config,
             elapsed_s=saved.elapsed_s,
             residual=saved.residual,
             residual_lost_round=saved.residual_lost_round,
+            is_confirmed=self._is_confirmed,
         )
-
-    def _report_unused_initial_model(self) -> None:
-        if self.limits.initial_model is not None:
-            self.server.log("--init-from has no effect, since the run has begun already")
 
     def _restart_as_new_run(self) -> None:
         """Return to waiting for a new run, because no worker with a replica has reconnected."""
         self.is_recovering = False
-        self._reports.clear()
+        self.server.config = replace(self.server.config, start_id=self.server.own_start_id)
         self._interrupted = None
         self.server.enter_phase(ServerPhase.WAITING)
-
-    def _make_unconfirmed_run(self) -> UnconfirmedRun:
-        """Return the conditions under which a late worker's conflicting model may replace the one being adopted."""
-        if not self.is_recovering:
-            return UnconfirmedRun(self.limits, self.now, started_here=True)
-        is_confirmed = self._choice is not None and self._choice.has_majority and self._choice.confirmations > 1
-        return UnconfirmedRun(
-            self.limits, self.now, confirmed=is_confirmed, considered=self._considered, abandoned=self._abandoned
-        )
 
     def _request_snapshot(self, donor: Member, kind: SnapshotKind) -> None:
         """Ask `donor` for its model, or for the rest of it if the interrupted upload was of the same model."""
@@ -285,41 +277,29 @@ class Recovery(PhaseHandler):
             case SnapshotHeader():
                 if not self.is_recovering or transfer.header is not None:
                     raise MalformedMessageError("received a snapshot that this server has not requested")
-                transfer.header = self._validated_header(member, message)  # Validate before the values arrive.
+                self._check_header(member.hello, message)
+                transfer.header = message
             case SnapshotChunk():
-                if transfer.add(message, self.now) and transfer.header is not None:
-                    transfer.header = self._validated_header(member, transfer.header)
+                transfer.add(message, self.now)
 
-    def _validated_header(self, member: Member, header: SnapshotHeader) -> SnapshotHeader:
-        """Validate the header of the global model that a worker sends, and return it with the majority's metadata.
+    def _check_header(self, hello: Hello, header: SnapshotHeader) -> None:
+        """Check the metadata of the replica that the worker with this `hello` is about to send.
 
         Raises:
-            MalformedMessageError: If the header does not match the state that the worker reported when it joined.
-            RejectedError: If this server cannot resume from the model. The worker may retry, since the other workers
-                may hold the same state.
+            MalformedMessageError: If the header is invalid, or does not match the hello.
+            RejectedError: If this server's options conflict with the run. The worker retries until they are corrected.
         """
-        report, layout = self._reports.get(member.peer), self.server.layout
-        if report is None or layout is None:
-            raise MalformedMessageError("received a snapshot that this server has not requested")
-        if (header.position, header.digest) != (report.position, report.digest):
-            raise MalformedMessageError(
-                f"the snapshot at {header.position} does not match the reported replica at {report.position}"
-            )
-        header = majority_snapshot_metadata(header, list(self._all_reports.values()), self.server.config)
-        term_starts = header.term_history.term_starts
-        if not term_starts or term_starts[-1][0] != header.position.term or term_starts[-1][1] > header.position.round:
-            raise RejectedError(f"the snapshot at {header.position} has an inconsistent term history: {term_starts}")
+        position, term_starts = header.position, header.term_history.term_starts
+        if (position, header.digest) != (hello.position, hello.digest):
+            raise MalformedMessageError(f"the snapshot at {position} is not the reported replica at {hello.position}")
+        if not term_starts or term_starts[-1][0] != position.term or term_starts[-1][1] > position.round:
+            raise MalformedMessageError(f"the snapshot at {position} has an inconsistent term history: {term_starts}")
+        if not all(_is_valid_plan(entry.plan, hello.layout.num_parameters) for entry in header.recent_rounds):
+            raise MalformedMessageError(f"the snapshot at {position} has a round that does not fit the model")
         try:
-            config = header.config.with_server_overrides(self.server.config)
+            header.config.with_server_overrides(self.server.config)
         except ConfigError as error:
             raise RejectedError(f"this server cannot continue the run: {error}") from None
-        return replace(
-            header,
-            config=config,
-            recent_rounds=tuple(
-                entry for entry in header.recent_rounds if _is_valid_plan(entry.plan, layout.num_parameters)
-            ),
-        )
 
     def _finish_transfer(self) -> Training | None:
         """Return the handler that trains from the model that a worker has sent, or None while it is still arriving."""
@@ -328,9 +308,10 @@ class Recovery(PhaseHandler):
         replica, header = self._transfer.to_replica(), self._transfer.header
         if header is None:
             donor = self.members.by_peer[self._transfer.peer]
-            return Training(self.server, self._initial_state(replica, donor), self._make_unconfirmed_run())
-        self._report_unused_initial_model()
-        return Training(self.server, replica, self._make_unconfirmed_run(), header.config, header.elapsed_s)
+            return Training(self.server, self._initial_state(replica, donor))
+        if self.limits.initial_model is not None:
+            self.server.log("--init-from has no effect, since the run has begun already")
+        return Training(self.server, replica, header.config, header.elapsed_s, is_confirmed=self._is_confirmed)
 
     def _initial_state(self, donated: GlobalModelReplica, donor: Member) -> GlobalModelReplica:
         """Return the run's initial state, and log its source and the workers whose weights it replaces."""
@@ -346,9 +327,6 @@ class Recovery(PhaseHandler):
         return replica
 
     def tick(self) -> None:
-        self._replace_slow_donor()
-
-    def _replace_slow_donor(self) -> None:
         """Disconnect the worker that was asked for the model if it is overdue, so that another one is asked."""
         if self._transfer is not None and self.now >= self._transfer.deadline(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]

@@ -92,10 +92,7 @@ def _compare_settings(server: ServerState, worker: ScheduledWorker, reference: S
         )
     for difference in differences[:MAX_REPORTED_DIFFERENCES]:
         text = f"worker {worker.name} differs from worker {reference.name}: {difference}"
-        server.warn(text)
-        for member in server.members.workers():
-            if member.name in (worker.name, reference.name):
-                server.send(member, LogMessage(text))
+        server.warn(text, *map(server.members.names.by_name.get, (worker.name, reference.name)))
 
 
 def _require_same_loop(worker: ScheduledWorker, reference: ScheduledWorker) -> None:

@@ -6,6 +6,7 @@ A contribution passes through `_on_contribution` and `SyncAggregator.add_contrib
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
 
 import numpy as np
@@ -24,8 +25,6 @@ from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
 from loscar_core.server.phases import split_run
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
-from loscar_core.server.recovery.source_selection import StateId
-from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import (
     AggregateBuckets,
@@ -66,11 +65,11 @@ class Training(PhaseHandler):
 
     Args:
         replica: The initial or recovered global model. Its arrays are copied only if they are read-only.
-        unconfirmed: Decides whether a late worker's conflicting model may still replace this one.
         config: The configuration of a recovered run; None for a new run.
         elapsed_s: Run time on earlier servers, in seconds.
         residual_lost_round: The last round after which the residual was lost. It defaults to the replica's round,
             because workers do not hold the residual.
+        is_confirmed: Whether a majority of several workers has confirmed that `replica` is the run's latest state.
     """
 
     aggregator: SyncAggregator
@@ -79,11 +78,12 @@ class Training(PhaseHandler):
         self,
         server: ServerState,
         replica: GlobalModelReplica,
-        unconfirmed: UnconfirmedRun,
         config: RunConfig | None = None,
         elapsed_s: float = 0.0,
         residual: Floats | None = None,
         residual_lost_round: int | None = None,
+        *,
+        is_confirmed: bool = False,
     ) -> None:
         super().__init__(server)
         run_config = server.config if config is None else config.with_server_overrides(server.config)
@@ -103,7 +103,7 @@ class Training(PhaseHandler):
         )
         self.stragglers = StragglerTable(self.aggregator)
         self._catch_up = CatchUpSender(self.aggregator, self.clock, server.now)
-        self._unconfirmed = unconfirmed
+        self._unconfirmed_until_s = -math.inf if is_confirmed else math.inf
         self._majority_ready_s: float | None = None  # Server time at which a majority was ready for round 1.
         self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
         self._lost_progress = MissingFinalUpdateTracker(self.aggregator)
@@ -132,43 +132,39 @@ class Training(PhaseHandler):
     def on_enter(self) -> None:
         """Send each connected worker what it lacks of the server's global model."""
         for member in list(self.members.by_peer.values()):
-            if self._needs_welcome:
-                self.server.send_welcome(member)
-            hello = (
-                member.hello.as_new_worker()
-                if member.hello.is_from_before_restart(self.server.config)
-                else member.hello
-            )
+            hello = member.hello.as_new_worker() if self.server.must_discard(member.hello) else member.hello
             try:
+                self.server.check_same_start(hello)
+                if self._needs_welcome:
+                    self.server.send_welcome(member)
+                self._warn_about_abandoned_rounds(hello)
                 self.server.emit(*self._catch_up.on_join(member, hello, self.now))
             except LoscarError as error:
                 self.server.reject_peer(member.peer, error)
 
+    def _warn_about_abandoned_rounds(self, hello: Hello) -> None:
+        """Warn if a worker's replica has rounds that the run lacks, other than a last one that can be repeated."""
+        replica, last = self.aggregator.replica, hello.position.round
+        shared = replica.term_history.last_common_round(replica.position.round, hello.term_history, last)
+        if last > shared + 1:
+            self.server.warn(f"the run continues without rounds {shared + 1} to {last}, which worker {hello.name} held")
+
     def elapsed_s(self, now: float) -> float:
         return self.clock.elapsed_s(now)
 
-    @property
-    def num_workers_awaited_at_start(self) -> int:
-        return (
-            sum(not member.is_ready for member in self.members.workers())
-            if self.server.phase is ServerPhase.SYNCING
-            else 0
-        )
-
     def num_workers_awaited_by(self, member: Member) -> int:
         barrier = self.aggregator.barrier
-        if self.server.phase is ServerPhase.SYNCING:
-            return self.num_workers_awaited_at_start
         if barrier is not None and self.aggregator.is_final_round:
             return barrier.num_awaited_workers + len(self.stragglers.unfinished)
         return super().num_workers_awaited_by(member)
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         if self.server.phase is ServerPhase.FINISHED and self._has_final_round:
-            if member.name in self.server.ending.lost_progress:
-                self._notify_of_lost_progress(member.name)
+            if (reason := self.server.ending.lost_progress.get(member.name)) is not None:
+                self.server.send(member, LogMessage(describe_missing_final_update(member.name, reason)))
             elif self._lost_progress.missed_final_round(member):
                 self._report_lost_progress({member.name: "it returned after the end"})
+        self._warn_about_abandoned_rounds(member.hello)
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
         if member.hello.position.term > 0 and member.straggler_aggregator is None:
             # However long the worker was away, it has progress for which the final round must wait.
@@ -226,18 +222,18 @@ class Training(PhaseHandler):
         return super().is_straggler_replica(hello) or worker_id_of(hello.incarnation) in self.stragglers
 
     def should_adopt_worker_replica(self, hello: Hello) -> bool:
-        server, unconfirmed = self.server, self._unconfirmed
-        is_unconfirmed = server.phase is ServerPhase.RUNNING and server.now < unconfirmed.confirmed_at_s
-        if server.ending.stop_reason is not None or not (is_unconfirmed or server.phase is ServerPhase.SYNCING):
+        # A new worker may have reached this server first, so that it started the run again or from an old checkpoint.
+        server = self.server
+        if not server.has_committed_model:
+            return super().should_adopt_worker_replica(hello)
+        is_ending = server.ending.stop_reason is not None or server.phase is ServerPhase.FINISHED
+        if is_ending or self.now >= self._unconfirmed_until_s:
             return False
-        if not unconfirmed.is_conflicting(hello, self.aggregator.replica):
-            return False
-        unconfirmed.add_conflicting_replica(hello, self.members.workers(), server.now)
-        return True
-
-    def abandon_replica(self) -> frozenset[StateId]:
-        self.server.terms.retire_current_term()
-        return self._unconfirmed.discarded_run_states(self.aggregator.replica)
+        if hello.is_from_another_start(server.config):
+            return server.config.start_id == server.own_start_id
+        ours = server.config.generation, self.aggregator.replica.position.round
+        is_ahead = (hello.generation, hello.position.round) > ours
+        return (is_ahead or hello.position.term > server.terms.current) and not self.is_straggler_replica(hello)
 
     def advance(self) -> None:
         if self.server.phase is ServerPhase.SYNCING:
@@ -272,6 +268,7 @@ class Training(PhaseHandler):
             first_late = next(member.name for member in workers if not member.is_ready)
             self.server.log(f"not waiting for {first_late} any longer: {num_late} workers are not ready")
         self.clock.start(self.now)
+        self._unconfirmed_until_s = min(self._unconfirmed_until_s, self.now + self.limits.recovery_timeout_s)
         self.server.enter_phase(ServerPhase.RUNNING)
         for member in workers:
             member.is_contributing = True  # The first round includes every ready member.
@@ -420,8 +417,7 @@ class Training(PhaseHandler):
             # Workers can join a finished run under ever new names, so the record needs a limit.
             if name not in lost_progress and len(lost_progress) < self.limits.max_workers:
                 lost_progress[name] = reason
-                self.server.warn(describe_missing_final_update(name, reason))
-                self._notify_of_lost_progress(name)
+                self.server.warn(describe_missing_final_update(name, reason), self.members.names.by_name.get(name))
 
     def _report_dropped_steps(self) -> None:
         """Record the steps that were dropped from late updates, and warn the server's and the workers' logs."""
@@ -439,14 +435,7 @@ class Training(PhaseHandler):
                 f"dropping {late.dropped_steps} of the {late.steps} steps in a late update of worker {late.name}, "
                 f"because the other workers have advanced the model by {late.missed_steps} steps meanwhile"
             )
-            self.server.warn(text)
-            if (member := self.members.names.by_name.get(late.name)) is not None:
-                self.server.send(member, LogMessage(text))
-
-    def _notify_of_lost_progress(self, name: str) -> None:
-        if (member := self.members.names.by_name.get(name)) is not None:
-            reason = self.server.ending.lost_progress[name]
-            self.server.send(member, LogMessage(describe_missing_final_update(name, reason)))
+            self.server.warn(text, self.members.names.by_name.get(late.name))
 
     def _advance_rounds(self, bucket: int | None = None) -> None:
         """Average, commit and open rounds until a round has to wait for workers.

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from loscar_core.errors import MalformedMessageError, RoundMismatchError
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Block, Blocks, blocks_from, count_values, merge_blocks
 from loscar_core.protocol.global_model_replica import GlobalModelReplica, slice_indexer
 from loscar_core.protocol.messages import (
@@ -71,11 +71,7 @@ class CatchUpSender:
     # --- The beginning of a catch-up ------------------------------------------------------------------------
 
     def on_join(self, member: Member, hello: Hello, now: float) -> list[ServerEffect]:
-        """Return the effects that catch up a joining worker.
-
-        Raises:
-            RoundMismatchError: If the worker's replica shares no round with the server's and is further ahead.
-        """
+        """Return the effects that catch up a joining worker."""
         state = self._aggregator.aggregator_for(member).replica
         worker_round = hello.position.round
         if worker_round == 0:
@@ -83,12 +79,6 @@ class CatchUpSender:
             has_same_model = state.position.round == 0 and hello.vector_checksum == state.digest
             return self.catch_up(member, now, is_usable=has_same_model)
         base_round = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
-        if worker_round > state.position.round and not base_round:
-            # Catching this worker up would replace its run with one that has barely started.
-            raise RoundMismatchError(
-                f"{member.name} holds round {worker_round} of this run, but the run was restarted here and is in round "
-                f"{state.position.round}: restart this server to recover the older state"
-            )
         if state.digest_at_position(hello.position) not in (None, hello.digest):
             return [_report_differing_copy(member, worker_round), *self.catch_up(member, now)]
         # Two servers may have used the same term, so only the digests show that the common round is the same.

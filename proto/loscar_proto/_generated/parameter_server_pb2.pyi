@@ -230,7 +230,7 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step")
+    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step", "start_id")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
@@ -252,6 +252,7 @@ class RunConfig(_message.Message):
     SPLIT_WORK_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     OUTER_STEP_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
     seed: int
     density: float
     selection: int
@@ -273,10 +274,11 @@ class RunConfig(_message.Message):
     split_work: bool
     steps: int
     outer_step: str
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ...) -> None: ...
+    start_id: int
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "is_bandwidth_limited")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -293,11 +295,7 @@ class Hello(_message.Message):
     ANY_RUN_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    SECRET_FIELD_NUMBER: _ClassVar[int]
-    PREVIOUS_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
-    ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
-    INCLUSION_FIELD_NUMBER: _ClassVar[int]
     IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
@@ -315,13 +313,9 @@ class Hello(_message.Message):
     any_run: bool
     partial_snapshot: PartialSnapshot
     shard: Shard
-    secret: bytes
-    previous_checksum: int
     config: RunConfig
-    elapsed_s: float
-    inclusion: InclusionTable
     is_bandwidth_limited: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., is_bandwidth_limited: bool = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ...) -> None: ...
 
 class Block(_message.Message):
     __slots__ = ("start", "stop")
@@ -856,7 +850,7 @@ class AllReduceResult(_message.Message):
     def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account", "finish_reason")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -883,6 +877,7 @@ class SavedState(_message.Message):
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     DROPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    FINISH_REASON_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
@@ -895,7 +890,8 @@ class SavedState(_message.Message):
     micro_batches: MicroBatchLedger
     dropped_steps: _containers.ScalarMap[str, int]
     account: RunAccount
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ...) -> None: ...
+    finish_reason: str
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ..., finish_reason: _Optional[str] = ...) -> None: ...
 
 class RunAccount(_message.Message):
     __slots__ = ("workers", "warnings", "validation", "script", "total_steps", "outage_s")
@@ -932,36 +928,32 @@ class WorkerAccount(_message.Message):
     def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., current: _Optional[_Union[WorkReport, _Mapping]] = ..., earlier: _Optional[_Union[WorkReport, _Mapping]] = ..., loss: _Optional[float] = ..., joined_s: _Optional[float] = ..., advanced_s: _Optional[float] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
-    __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down", "step_offset")
+    __slots__ = ("format", "run", "name", "worker_id", "slot", "contributions", "sent", "included", "deferred", "bytes_up", "bytes_down", "step_offset")
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
-    SECRET_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
     INCLUDED_FIELD_NUMBER: _ClassVar[int]
     DEFERRED_FIELD_NUMBER: _ClassVar[int]
-    UNCONFIRMED_SUMS_FIELD_NUMBER: _ClassVar[int]
-    TERM_START_S_FIELD_NUMBER: _ClassVar[int]
     BYTES_UP_FIELD_NUMBER: _ClassVar[int]
     BYTES_DOWN_FIELD_NUMBER: _ClassVar[int]
     STEP_OFFSET_FIELD_NUMBER: _ClassVar[int]
     format: int
     run: SavedState
     name: str
-    secret: bytes
+    worker_id: bytes
     slot: int
     contributions: _containers.RepeatedCompositeFieldContainer[SavedContribution]
     sent: int
     included: int
     deferred: int
-    unconfirmed_sums: _containers.RepeatedCompositeFieldContainer[SavedUnconfirmedSum]
-    term_start_s: float
     bytes_up: int
     bytes_down: int
     step_offset: int
-    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., secret: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., unconfirmed_sums: _Optional[_Iterable[_Union[SavedUnconfirmedSum, _Mapping]]] = ..., term_start_s: _Optional[float] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., step_offset: _Optional[int] = ...) -> None: ...
+    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., worker_id: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., step_offset: _Optional[int] = ...) -> None: ...
 
 class SavedContribution(_message.Message):
     __slots__ = ("plan", "message_sizes", "subtracted_mask", "decided", "sent_all_progress", "terms", "outcomes", "async_applied")
@@ -989,15 +981,3 @@ class SavedContribution(_message.Message):
     outcomes: _containers.ScalarMap[int, bytes]
     async_applied: int
     def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., message_sizes: _Optional[_Iterable[int]] = ..., subtracted_mask: _Optional[bytes] = ..., decided: bool = ..., sent_all_progress: bool = ..., terms: _Optional[_Iterable[int]] = ..., outcomes: _Optional[_Mapping[int, bytes]] = ..., async_applied: _Optional[int] = ...) -> None: ...
-
-class SavedUnconfirmedSum(_message.Message):
-    __slots__ = ("term", "term_start_s", "first_round", "count")
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    TERM_START_S_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
-    term: int
-    term_start_s: float
-    first_round: int
-    count: int
-    def __init__(self, term: _Optional[int] = ..., term_start_s: _Optional[float] = ..., first_round: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...

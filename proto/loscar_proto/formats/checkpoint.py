@@ -21,7 +21,7 @@ from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Contribution, SnapshotHeader
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.worker.checkpoint import SavedWorker
-from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord, UnconfirmedSum
+from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.current_round import make_worker_round
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import (
@@ -35,7 +35,7 @@ from loscar_proto.convert.fields import (
     plan_to_pb,
 )
 from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
-from loscar_proto.convert.reflection import check_at_most, check_duration
+from loscar_proto.convert.reflection import check_at_most
 
 FORMAT_VERSION = 2
 """Incremented whenever the meaning of a saved state changes."""
@@ -72,9 +72,8 @@ def decode_server_state(arrays: NamedArrays) -> SavedState:
 def encode_worker_state(saved: SavedWorker) -> dict[str, NDArray[Any]]:
     """Return a copy of a worker's state as arrays.
 
-    The keys are `state` (uint8), the global model's `vector` and `buffers` (float32), `messages_N` (uint8) for the
-    messages of each recently sent update, and `unconfirmed_TERM` (float32) for the sum of the older updates in each
-    term that a recovery may still abandon.
+    The keys are `state` (uint8), the global model's `vector` and `buffers` (float32), and `messages_N` (uint8) for the
+    messages of each recently sent update.
     """
     log = saved.contribution_log
     replica = saved.state.replica
@@ -95,28 +94,16 @@ def encode_worker_state(saved: SavedWorker) -> dict[str, NDArray[Any]]:
                 async_applied=record.async_applied,
             )
         )
-    for term, unconfirmed in log.unconfirmed_sums.items():
-        arrays[f"unconfirmed_{term}"] = unconfirmed.values.copy()
     message = pb.SavedWorker(
         format=FORMAT_VERSION,
         run=_state_to_pb(saved.state),
         name=saved.name,
-        secret=saved.secret,
+        worker_id=saved.worker_id,
         slot=saved.slot,
         contributions=records,
         sent=log.sent,
         included=log.included,
         deferred=log.deferred,
-        unconfirmed_sums=[
-            pb.SavedUnconfirmedSum(
-                term=term,
-                term_start_s=unconfirmed.term_start_s,
-                first_round=unconfirmed.first_round,
-                count=unconfirmed.count,
-            )
-            for term, unconfirmed in log.unconfirmed_sums.items()
-        ],
-        term_start_s=saved.term_start_s,
         bytes_up=saved.bytes_up,
         bytes_down=saved.bytes_down,
         step_offset=saved.step_offset,
@@ -146,19 +133,12 @@ def decode_worker_state(arrays: NamedArrays, sizes: TransferSizes = TransferSize
         if record.plan.round in log.records:  # A superseded record is saved before its replacement.
             log.superseded.append(log.records[record.plan.round])
         log.records[record.plan.round] = record
-    for unconfirmed in message.unconfirmed_sums:
-        term_start_s = check_duration(unconfirmed.term_start_s, "run time")
-        values = _get_floats(copies, f"unconfirmed_{unconfirmed.term}")
-        log.unconfirmed_sums[unconfirmed.term] = UnconfirmedSum(
-            term_start_s, check_at_most(unconfirmed.first_round, "round"), values, unconfirmed.count
-        )
     return SavedWorker(
         state,
         message.name,
-        message.secret,
+        message.worker_id,
         message.slot,
         log,
-        check_duration(message.term_start_s, "run time"),
         message.bytes_up,
         message.bytes_down,
         message.step_offset if message.HasField("step_offset") else None,
@@ -176,6 +156,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         data=map(assignment_to_pb, saved.data),
         lost_progress=saved.lost_progress,
         dropped_steps=saved.dropped_steps,
+        finish_reason=saved.finish_reason,
         pending_stop_reason=saved.pending_stop_reason,
         micro_batches=CONVERTER.to_pb(saved.micro_batches),
         account=CONVERTER.to_pb(saved.account),
@@ -195,6 +176,7 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
         elapsed_s=header.elapsed_s,
         residual_lost_round=check_at_most(message.residual_lost_round, "round"),
         data=tuple(map(assignment_from_pb, message.data)),
+        finish_reason=message.finish_reason,
         pending_stop_reason=message.pending_stop_reason,
         lost_progress=dict(message.lost_progress),
         dropped_steps=dict(message.dropped_steps),

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 
 import numpy as np
@@ -166,6 +166,7 @@ class ServerTarget:
         self.now = 0.0
         self.machine = ServerStateMachine(config, limits, RUN_ID, self.now)
         self.closed: set[int] = set()
+        self.rejections: Counter[str] = Counter()
         self.sent: dict[int, deque[bytes]] = {peer: deque(maxlen=64) for peer in range(PEERS)}
 
     def message(self, peer: int, data: bytes) -> None:
@@ -204,6 +205,8 @@ class ServerTarget:
                         self.sent[peer].append(payload)
                 case fx.CloseStream(peer, _, _):
                     self.closed.add(peer)
+                case fx.StreamRejected(_, error):
+                    self.rejections[type(error).__name__] += 1
                 case _:
                     pass
 

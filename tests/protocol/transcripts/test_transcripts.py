@@ -27,9 +27,9 @@ TICK_S, SLOW_LINK_S = 0.1, 1.0
 COORDINATES = 8
 HEARTBEAT_S = 2.0
 OMITTED_FIELDS = {
-    *("protocol_version", "run_id", "secret", "incarnation", "layout", "heartbeat_s", "lease_s"),
-    *("checksum", "vector_checksum", "previous_checksum", "elapsed_s", "elapsed_ms", "pause_ms"),
-    *("local_steps", "overlap_steps", "steps", "any_run"),
+    *("protocol_version", "run_id", "incarnation", "layout", "heartbeat_s", "lease_s"),
+    *("checksum", "vector_checksum", "elapsed_s", "elapsed_ms", "pause_ms"),
+    *("local_steps", "overlap_steps", "steps", "any_run", "start_id"),
 }
 """Fields that are omitted because they would clutter the transcripts."""
 

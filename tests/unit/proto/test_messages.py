@@ -72,7 +72,7 @@ UINT32_FIELDS = {
     "local_steps",
     "overlap_steps",
 }
-UINT32_FIELDS |= {"num_edits", "pending_workers", "previous_checksum", "pause_ms", "at_least", "num_workers"}
+UINT32_FIELDS |= {"num_edits", "pending_workers", "pause_ms", "at_least", "num_workers"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)

@@ -8,6 +8,11 @@ from loscar_core.errors import MalformedMessageError, ModelMismatchError, Reject
 from loscar_server.rejected_calls import MAX_DETAIL_LENGTH, MAX_ENTRIES, MAX_NAME_LENGTH, RejectionTable
 
 
+def count_by_kind(table: RejectionTable) -> dict[str, int]:
+    entries = table.status(0.0)
+    return {entry.kind: sum(other.count for other in entries if other.kind == entry.kind) for entry in entries}
+
+
 def test_rejections_are_counted_by_peer_and_kind() -> None:
     table = RejectionTable()
     assert table.record("10.0.0.1", "w0", MalformedMessageError("one"), 1.0)
@@ -23,7 +28,7 @@ def test_rejections_are_counted_by_peer_and_kind() -> None:
         ("10.0.0.2", "w0", "MalformedMessageError", 1, "four", 4.0),
         ("10.0.0.1", "w0", "ModelMismatchError", 1, "three", 3.0),
     ]
-    assert table.count_by_kind() == {"MalformedMessageError": 5, "ModelMismatchError": 1}
+    assert count_by_kind(table) == {"MalformedMessageError": 5, "ModelMismatchError": 1}
 
 
 def test_table_is_bounded_under_flood_of_names_and_addresses() -> None:
@@ -42,7 +47,7 @@ def test_table_is_bounded_under_flood_of_names_and_addresses() -> None:
     tracemalloc.stop()
     assert after - before < 2 * MAX_ENTRIES * (MAX_NAME_LENGTH + MAX_DETAIL_LENGTH + 400)
     assert len(table.status(10_000.0)) == MAX_ENTRIES + 2
-    assert table.count_by_kind() == {"MalformedMessageError": 5000, "RejectedError": 5000}
+    assert count_by_kind(table) == {"MalformedMessageError": 5000, "RejectedError": 5000}
     latest, *_, others, _ = table.status(10_000.0)
     assert latest.name.startswith("99999999")
     assert (others.address, others.name) == ("", "")

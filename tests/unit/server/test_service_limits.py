@@ -372,7 +372,7 @@ def test_joins_above_rate_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) ->
         assert [await try_admit(interceptor, FakeContext()) for _ in range(4)] == [True] * 3 + [False]
 
     asyncio.run(joins())
-    assert interceptor.rejections.count_by_kind() == {RejectedError.__name__: 4}
+    assert [r.kind for r in interceptor.rejections.status(0.0) for _ in range(r.count)] == [RejectedError.__name__] * 4
 
 
 @pytest.mark.parametrize(

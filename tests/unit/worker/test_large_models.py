@@ -116,7 +116,7 @@ def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype
     difference = pair.model[0].detach().float() - pair.global_model.to(dtype).float()
     pair.driver.drop(pair.peer)
     pair.rounds(missed)
-    pair.worker.engine.replica.checksums()
+    pair.worker.engine.replica.checksum()
     with assert_peak_memory(0.25 * 4 * SIZE):
         pair.connect(max_reads=100)
         pair.driver.drop(pair.peer)

@@ -328,10 +328,6 @@ def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
         while worker.engine.replica.position.round < 12:
             bench.step(worker)
     assert len(InPlaceMethod.given) > 5
-    replica, replaced = worker.engine.replica, worker.engine.replica.previous_values
-    assert replaced is not None
-    assert np.shares_memory(replaced[1], InPlaceMethod.given[-1].replica)
-    assert replica.checksums()[1] is not None
     view = InPlaceMethod.given[-1].replica
     (merged,) = FlatModel.split_by_segment(worker.flat_model.select(slice(0, view.size)), view)
     assert not np.shares_memory(merged.numpy(), view), "pending aggregates are summed in place"

@@ -61,7 +61,7 @@ class WorkerCheckpointer:
 
 def save_worker_checkpoint(path: Path, state: dict[str, Any]) -> None:
     """Write a worker's state atomically. Raises OSError if that fails."""
-    with open_atomic(path, mode=0o600) as file:  # Private: it contains the secret that authenticates the worker.
+    with open_atomic(path, mode=0o600) as file:  # Private, because it contains the model.
         try:
             torch.save(state, file)
         except RuntimeError as error:  # PyTorch hides the cause of a failed write, so write again to get it.

@@ -66,7 +66,6 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.replica import CHECKSUM_BLOCK_SIZE
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
 from loscar_proto.rpc.address import parse_address
@@ -359,9 +358,9 @@ class Connection:
     async def _begin_stream(self) -> Stream:
         """Disconnect the engine from any earlier stream, and return a new stream with the hello in its outbox."""
         self._end_stream()
-        if self.engine.layout.num_parameters > CHECKSUM_BLOCK_SIZE:
-            # The hello needs the checksums. Compute them in a thread, so that other sessions' heartbeats continue.
-            await asyncio.to_thread(self.engine.replica.checksums)
+        if self.engine.layout.num_parameters > 1 << 20:
+            # The hello needs the checksum. Compute it in a thread, so that other sessions' heartbeats continue.
+            await asyncio.to_thread(self.engine.replica.checksum)
         stream = self._stream = Stream(Outbox(limit=self._bandwidth, uses_receipts=True))
         self._send(replace(self.engine.make_hello(), is_bandwidth_limited=self._bandwidth.bytes_per_s is not None))
         return stream

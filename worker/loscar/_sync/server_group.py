@@ -53,15 +53,13 @@ class JoinRequest:
     """Who a worker is and which run it wants to join.
 
     Attributes:
-        secret: 16 random bytes with which the worker proves its identity when it reconnects.
-        incarnation: Identifier of this worker process, derived from the secret.
+        incarnation: Identifier of this worker process.
         slot: The requested index of the worker in the run, or None for any.
         run_id: Identifier of the only run to join, or empty for any run.
         seen_end_marker: Identifies a run that this worker has seen finish and must not join again, or is empty.
     """
 
     name: str
-    secret: bytes
     incarnation: bytes
     slot: int | None = None
     run_id: bytes = b""
@@ -375,7 +373,6 @@ def make_server_group(
             run_id=request.run_id,
             slot=request.slot,
             shard=shard,
-            secret=request.secret,
             finished_run_marker=request.seen_end_marker,
             array_pool=ArrayPool(allocate_in_temp_file_or_warn),
         )

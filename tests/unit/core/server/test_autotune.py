@@ -78,7 +78,7 @@ class Link:
                     self.sent * self.overhead_s + self._beat_s * self.overhead_fraction,
                 )
                 report = WorkerReport(steps, elapsed_s=self._beat_s, sent=self.sent, overhead_s=overhead_s)
-                self.speed.on_report(WorkerReport(**{**_fields(report), "rtt_s": self.rtt_s}), self._beat_s)
+                self.speed.on_report(WorkerReport(**{**_fields(report), "rtt_s": self.rtt_s}))
                 self._beat_s += HEARTBEAT_S
             tuner.on_commit(plan, duration_s, self.now)
             if tuner.is_due(self.now) and (text := tuner.autotune([self.speed], self.now)) is not None:

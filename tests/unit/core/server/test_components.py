@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from scripted_server import incarnation, layout
 
-from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
@@ -17,7 +16,7 @@ from loscar_core.protocol.messages import Hello
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState, SnapshotTransfer
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.terms import MAX_PLAUSIBLE_TERM_JUMP, TermTracker
+from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import PHASE_TRANSITIONS, ServerPhase
 from loscar_core.server.run_clock import RunClock
 
@@ -77,12 +76,10 @@ def test_member_is_suspended_during_a_snapshot_transfer_or_resync() -> None:
 
 
 def test_new_term_exceeds_all_terms_that_workers_reported() -> None:
-    terms = TermTracker(LIMITS)
+    terms = TermTracker()
     assert terms.current == 1
     assert terms.on_hello(hello("w1", term=7))  # Other servers have opened terms up to 7.
     assert terms.start_term(make_replica())
     assert terms.current == 8
     assert terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=False) is None
-    assert "a newer server" in (terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=True) or "")
-    with pytest.raises(RoundMismatchError, match="far beyond"):
-        terms.check(hello("w3", term=8 + MAX_PLAUSIBLE_TERM_JUMP + 1))
+    assert "newer server" in (terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=True) or "")

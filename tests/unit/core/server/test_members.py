@@ -9,7 +9,7 @@ import pytest
 from cluster import make_cluster
 from scripted_server import ScriptedServer, incarnation
 
-from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
+from loscar_core.errors import ConfigError, RejectedError, SupersededError
 from loscar_core.protocol.messages import (
     Commit,
     Contribution,
@@ -94,32 +94,25 @@ def test_new_incarnation_supersedes_the_old_one() -> None:
 
 
 def credentials(name: str, process: int = 1) -> dict[str, bytes]:
-    """Return the `Hello` fields with which a worker proves that it owns its name."""
-    secret = incarnation(f"{name}'s secret")
-    return {"secret": secret, "incarnation": make_incarnation_id(secret, bytes([process]) * 16)}
+    """Return the `Hello` fields that identify a process of the worker `name`."""
+    return {"incarnation": make_incarnation_id(name.encode().ljust(8, b".")[:8] + bytes([process]) * 4)}
 
 
-def test_name_of_a_live_worker_is_protected_by_its_secret() -> None:
+def test_name_of_a_live_worker_passes_only_to_its_own_processes() -> None:
     server = ScriptedServer(limits={"worker_timeout_s": 15.0})
     for peer in (1, 2, 3):
         server.hello(peer, **credentials(f"w{peer}"))
-    # Another process cannot take the name, either with its own incarnation or with the owner's public one.
     server.hello(11, "w1", **credentials("stranger"))
     assert isinstance(server.error(11), RejectedError)
     assert "belongs to a worker that was last seen 0 s ago" in str(server.error(11))
-    for secret_fields in ({}, {"secret": b"x" * 16}):
-        for name in ("w1", "another"):
-            server.hello(12, name, **{**secret_fields, "incarnation": credentials("w1")["incarnation"]})
-            assert isinstance(server.error(12), MalformedMessageError)
-            del server.closed[12]
     assert not server.closed.keys() & {1, 2, 3}
-    # The secret identifies the same worker on a new connection or after a restart from its checkpoint.
+    # The worker ID identifies the same worker on a new connection or after a restart from its checkpoint.
     server.hello(21, "w1", **credentials("w1"))
     assert server.closed[1].error is None
     server.hello(31, "w1", **credentials("w1", process=2))
     assert isinstance(server.error(21), SupersededError)
     assert server.member(31).slot == 0
-    # A replacement without the secret gets the name once the old process has disconnected or its lease has expired.
+    # A replacement with another worker ID gets the name once the old process has disconnected or its lease has expired.
     server.drop(2)
     server.hello(22, "w2", **credentials("w2 restarted"))
     assert server.member(22).slot == 1

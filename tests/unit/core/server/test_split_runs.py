@@ -38,7 +38,6 @@ from loscar_core.server.effects import LogLine
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.phases.training import Training
-from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
 from loscar_server.checkpoint import CheckpointStore
@@ -300,20 +299,16 @@ def test_failed_start_of_training_leaves_the_server_unchanged(saved: SavedState)
     machine.layout = saved.layout
     machine.enter_phase(ServerPhase.RECOVERING)
     with pytest.raises(ConfigError):
-        Training(machine, saved.replica, UnconfirmedRun(machine.limits, 0.0), saved.config)
+        Training(machine, saved.replica, saved.config)
     assert (machine.phase, machine.terms.current) == (ServerPhase.RECOVERING, 1)
 
 
-@pytest.mark.parametrize("splitting", [(1, 2, 3), (3,)], ids=["all workers", "one false report"])
-def test_conflicting_options_do_not_end_the_workers_that_hold_the_run(splitting: tuple[int, ...]) -> None:
-    """The workers retry until the server is restarted with other options. A single report is outvoted."""
+def test_conflicting_options_do_not_end_the_workers_that_hold_the_run() -> None:
+    """The workers retry until the server is restarted with other options."""
     run = RecoveryScenario(1, 2, 3)
     run.server = ScriptedServer(config={"max_steps": 100})
-    for peer in (3, 1, 2):
-        run.reconnect(peer, config=replace(run.report["config"], split_work=peer in splitting))
+    run.report["config"] = replace(run.report["config"], split_work=True)
+    run.reconnect(1, 2, 3)
     run.send_snapshot(1)
-    if len(splitting) > 1:
-        assert isinstance(run.server.error(1), RejectedError)
-        assert run.server.machine.replica is None
-    else:
-        assert run.server.machine.phase is ServerPhase.SYNCING
+    assert isinstance(run.server.error(1), RejectedError)
+    assert run.server.machine.replica is None
