@@ -87,6 +87,7 @@ CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
     "coordinates": ({"indices": b"\0\xff"}, SelectionMismatchError),
     "bucket": ({"bucket": 1}, MalformedMessageError),
     "too many": ({"values": bytes(36)}, MalformedMessageError),
+    "too few": ({"values": bytes(28)}, MalformedMessageError),
     "half a value": ({"values": bytes(30)}, MalformedMessageError),
     "NaN": ({"values": bad_values(np.nan)}, NonFiniteError),
     "infinity": ({"values": bad_values(-np.inf)}, NonFiniteError),
@@ -144,6 +145,7 @@ def test_ready_without_a_position_is_rejected_before_the_first_round() -> None:
     assert isinstance(server.error(1), MalformedMessageError)
 
 
+@pytest.mark.parametrize("bad", ["kind", "total", "offset", "odd", "empty", "long", "nan"])
 def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -> None:
     server = ScriptedServer(limits={"min_workers": 2})
     server.hello(1)
@@ -153,6 +155,7 @@ def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -
     changes: dict[str, dict[str, Any]] = {
         "kind": {"kind": SnapshotKind.REPLICA},
         "total": {"total": 9},
+        "offset": {"offset": 2},
         "odd": {"values": bytes(31)},
         "empty": {"values": b""},
         "long": {"values": bytes(36)},
@@ -206,21 +209,12 @@ def test_empty_chunk_means_a_bucket_without_progress() -> None:
     np.testing.assert_array_equal(server.machine.replica.vector, server.vector + np.array([0.5] * 3 + [1] * 3))
 
 
-@pytest.mark.parametrize(
-    ("before", "wrong"),
-    [
-        (b"", {"values": bytes(12)}),
-        (bytes(12), {"values": b""}),
-        (bytes(8), {"values": b""}),
-    ],
-)
-def test_empty_chunk_must_be_the_only_chunk_of_its_bucket(before: bytes | None, wrong: dict[str, Any]) -> None:
+@pytest.mark.parametrize(("first", "second"), [(b"", bytes(12)), (bytes(12), b"")])
+def test_empty_bucket_is_not_a_repetition_of_one_with_values(first: bytes, second: bytes) -> None:
     server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
-    contribution = server.contribution(1.0)
-    if before is not None:
-        server.send(1, replace(contribution, values=before))
-    server.send(1, replace(contribution, **wrong))
-    assert isinstance(server.error(1), MalformedMessageError)
+    for values in (first, second):
+        server.send(1, replace(server.contribution(), values=values))
+    assert "resent with different bytes" in str(server.error(1))
 
 
 @pytest.mark.parametrize("value", [np.inf, -1e31])
