@@ -362,11 +362,6 @@ class SnapshotChunk:
         values = memoryview(self.values)[4 * start : None if stop is None else 4 * stop]
         return replace(self, offset=self.offset + start, values=values)
 
-    def split(self, max_bytes: int) -> list[SnapshotChunk]:
-        """Return this uncompressed chunk as chunks with at most `max_bytes` of values each, which share its memory."""
-        step = max_bytes // 4
-        return [self.slice(start, start + step) for start in range(0, len(self.values) // 4, step)]
-
 
 @dataclass(frozen=True, slots=True)
 class Ready:

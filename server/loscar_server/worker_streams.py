@@ -7,12 +7,12 @@ import contextlib
 import secrets
 from collections.abc import Callable, Sequence
 
-from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, SnapshotChunk
+from loscar_core.protocol.messages import HeartbeatReply, SnapshotChunk
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_server_message
-from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES, Outbox
+from loscar_proto.rpc.outbox import Outbox
 from loscar_proto.rpc.stream import Stream
 
 STREAM_ID_BYTES = 16
@@ -103,15 +103,12 @@ class StreamTable:
         streams = [self.by_peer[peer] for peer in effect.peers if peer in self.by_peer]
         if not streams:
             return
-        messages: Sequence[ServerMessage] = [effect.message]
-        if isinstance(effect.message, SnapshotChunk):
-            meters = [stream.outbox.rate_meter for stream in streams]
-            chunks = effect.message.split(min(meter.max_message_bytes(MAX_MESSAGE_BYTES) for meter in meters))
-            messages = [chunk.compressed() for chunk in chunks] if all(meter.is_slow for meter in meters) else chunks
-        for message in messages:
-            payload = encode_server_message(message)
-            for stream in streams:
-                stream.outbox.put(payload, urgent=isinstance(message, HeartbeatReply))
+        message = effect.message
+        if isinstance(message, SnapshotChunk) and all(stream.outbox.rate_meter.is_slow for stream in streams):
+            message = message.compressed()
+        payload = encode_server_message(message)
+        for stream in streams:
+            stream.outbox.put(payload, urgent=isinstance(message, HeartbeatReply))
 
     def close(self, effect: fx.CloseStream) -> None:
         """Close a stream with the given error or `Goodbye` message, unless the stream has already ended."""

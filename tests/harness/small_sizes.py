@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 
 SMALL = TransferSizes(
@@ -20,12 +18,6 @@ SMALL = TransferSizes(
 """Sizes that split everything: rounds into many buckets, catch-ups into many chunks, the final
 round into several rounds, and merges and copies into blocks with steps in between.
 """
-
-
-def with_log(sizes: TransferSizes, num_models: float) -> TransferSizes:
-    """Return `sizes` with a log of aggregates as large as this many models, which must exceed the default of 1/2."""
-    return replace(sizes, memory=replace(sizes.memory, aggregate_log_fraction=num_models))
-
 
 POLICY_SIZES = {
     "standard": TransferSizes(),

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster import Cluster, make_cluster
+from cluster import Cluster, SimWorker, make_cluster
 from random_schedules import RandomSchedule
 from scripted_server import ScriptedServer, incarnation
+from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
@@ -382,6 +383,54 @@ def test_interrupted_snapshot_transfer_keeps_its_blocks(
     assert joiner.engine.replica.position == run.machine.replica.position  # type: ignore[union-attr]
     np.testing.assert_array_equal(joiner.engine.replica.vector, run.machine.replica.vector)  # type: ignore[union-attr]
     run.check()
+    run.run()
+    run.check_end()
+
+
+def commit_rounds(run: Cluster, worker: SimWorker, count: int) -> None:
+    """Let `worker` alone train until `count` more rounds are committed."""
+    goal = worker.merged_round + count
+    while worker.merged_round < goal:
+        run.train(worker)
+        run.drain(worker)
+        run.pass_time(0.05)
+
+
+@pytest.mark.parametrize(
+    ("selection", "missed"),
+    [
+        pytest.param(SelectionKind.SWEEP, 9, id="replay"),
+        pytest.param(SelectionKind.RANGE, 9, id="some blocks"),
+        pytest.param(SelectionKind.SWEEP, 21, id="all blocks and replays"),
+        pytest.param(SelectionKind.TOPK, 2, id="top-k"),
+    ],
+)
+def test_catch_up_completes_over_short_streams_while_rounds_continue(selection: SelectionKind, missed: int) -> None:
+    """No stream is resumed, and none carries the whole catch-up."""
+    memory = MemoryLimits(aggregate_log_fraction=2)
+    sizes = replace(SMALL, snapshot_chunk_size=2, max_snapshot_growth=1, max_bucket_size=12, memory=memory)
+    config = RunConfig(seed=5, density=0.05, selection=selection, wire_dtype=WireDtype.FLOAT32)
+    run = Cluster(2, config, num_parameters=80, sizes=replace(sizes, top_k_bucket_size=20))
+    run.connect_all()
+    regular, absent = run.workers
+    run.run(until=lambda: absent.merged_round >= 2)
+    run.cut(absent)
+    commit_rounds(run, regular, missed)
+    old_position = absent.engine.replica.position
+    num_streams = 0
+    while absent.engine.replica.position == old_position:
+        num_streams += 1
+        assert num_streams < 30, "the catch-up never completes"
+        stream = run.connect(absent)
+        run.deliver_up(absent)
+        while stream.down and stream.num_down < 12:
+            run.deliver_down(absent)
+        run.cut(absent)
+        commit_rounds(run, regular, 1)
+    assert num_streams > 1
+    run.connect(absent)
+    run.drain(absent)
+    run.apply_effects(run.machine, run.machine.request_stop("enough", run.now))
     run.run()
     run.check_end()
 

@@ -61,7 +61,6 @@ class _ModelDownload:
     Attributes:
         id: Random bytes under which the server keeps the model's copy.
         model: The model that the values are written to, or None before the first chunk.
-        blocks: Receives the values.
         received_bytes: Payload bytes of all calls.
         received_s: Monotonic time at which the last chunk arrived.
     """
@@ -69,21 +68,30 @@ class _ModelDownload:
     def __init__(self) -> None:
         self.id = os.urandom(16)
         self.model: FetchedModel | None = None
-        self.blocks = BlockReceiver(np.empty(0, np.float32), 0)
         self.received_bytes = 0
         self.received_s = 0.0
+        self._blocks: BlockReceiver | None = None
+
+    @property
+    def offset(self) -> int:
+        """Number of values that have arrived."""
+        return 0 if self._blocks is None else self._blocks.offset
+
+    @property
+    def is_complete(self) -> bool:
+        return self._blocks is not None and not self._blocks.stale
 
     def add(self, chunk: pb.ModelChunk) -> None:
         """Store the next chunk. A chunk with a layout begins another model, because the server has lost the first."""
-        if self.model is None or chunk.HasField("layout"):
+        if self._blocks is None or chunk.HasField("layout"):
             layout = layout_from_pb(chunk.layout)
             if chunk.total != layout.num_parameters + layout.buffer_size:
                 raise MalformedMessageError(f"the model has {chunk.total} values, which does not match its layout")
-            self.blocks = BlockReceiver(np.empty(chunk.total, np.float32), layout.num_parameters)
+            self._blocks = BlockReceiver(np.empty(chunk.total, np.float32), layout.num_parameters)
             position = Position(chunk.position.term, chunk.position.round)
-            self.model = FetchedModel(layout, position, self.blocks.parameters, self.blocks.buffers)
+            self.model = FetchedModel(layout, position, self._blocks.parameters, self._blocks.buffers)
         values = np.frombuffer(chunk.values, "<f4")
-        self.blocks.add(chunk.offset, chunk.total, values)
+        self._blocks.add(chunk.offset, chunk.total, values)
         self.received_bytes += values.nbytes
         self.received_s = time.monotonic()
 
@@ -137,8 +145,8 @@ class AdminClient:
         cuts = CutHistory()
         advice = None
         advanced_s = time.monotonic()
-        while download.blocks.stale:
-            started_s, old_offset, old_bytes = time.monotonic(), download.blocks.offset, download.received_bytes
+        while not download.is_complete:
+            started_s, old_offset, old_bytes = time.monotonic(), download.offset, download.received_bytes
             try:
                 await self._continue_download(download)
             except (ConnectError, ModelUnavailableError, RejectedError) as error:
@@ -152,7 +160,7 @@ class AdminClient:
                     cuts.append(StreamCut(now - started_s, received_bytes=received))
                 if advice is None and (advice := cuts.diagnose()) is not None:
                     log.warning("%s", advice)
-                if download.blocks.offset > old_offset:
+                if download.offset > old_offset:
                     advanced_s = download.received_s
                     continue
                 if now >= advanced_s + RESUME_TIMEOUT_S:
@@ -170,7 +178,7 @@ class AdminClient:
         method = (await self._get_channel()).unary_stream(
             FETCH_MODEL_METHOD, pb.FetchModelRequest.SerializeToString, pb.ModelChunk.FromString
         )
-        request = pb.FetchModelRequest(download_id=download.id, offset=download.blocks.offset)
+        request = pb.FetchModelRequest(download_id=download.id, offset=download.offset)
         return method(request, timeout=timeout_s, metadata=self._metadata)
 
     async def _continue_download(self, download: _ModelDownload) -> None:
@@ -178,7 +186,7 @@ class AdminClient:
         call = await self._call_fetch_model(download)
         timeout_s = CHUNK_TIMEOUT_S
         try:
-            while download.blocks.stale:
+            while not download.is_complete:
                 if download.model is None:  # The first chunk may take long, because the server copies the model.
                     chunk = await call.read()
                 else:
@@ -186,7 +194,7 @@ class AdminClient:
                     chunk = await asyncio.wait_for(call.read(), timeout_s)
                     timeout_s = max(timeout_s, CHUNK_TIMEOUT_FACTOR * (time.monotonic() - started_s))
                 if chunk is grpc.aio.EOF:
-                    raise MalformedMessageError(f"the model ended after {download.blocks.offset} values")
+                    raise MalformedMessageError(f"the model ended after {download.offset} values")
                 download.add(chunk)
         except grpc.RpcError as error:
             raise from_rpc_error(error, self._target) from None
