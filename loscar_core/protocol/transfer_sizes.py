@@ -53,7 +53,7 @@ class TransferSizes:
         top_k_bucket_size: Length of the coordinate range that forms one bucket of a top-k round.
         alignment: The size of a bucket is rounded up to a multiple of this value, to fill its quantization blocks.
         snapshot_chunk_size: Number of values in one message of a snapshot.
-        min_snapshot_chunk_size: Number of values that a catch-up queues at first, and at least on a slow link.
+        min_snapshot_chunk_size: Lower limit of the snapshot chunk size for members on slow links.
         max_snapshot_growth: Multiple of `snapshot_chunk_size` that a catch-up queues at a time on a fast link.
         checkpoint_block_size: Number of values that the server copies for a checkpoint before it handles other events.
         merge_block_size: Number of coordinates that a worker merges at a time on the CPU, chosen to fit in the cache.

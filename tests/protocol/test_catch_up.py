@@ -399,7 +399,7 @@ def commit_rounds(run: Cluster, worker: SimWorker, count: int) -> None:
 @pytest.mark.parametrize(
     ("selection", "missed"),
     [
-        pytest.param(SelectionKind.SWEEP, 9, id="replay"),
+        pytest.param(SelectionKind.SWEEP, 14, id="replay"),
         pytest.param(SelectionKind.RANGE, 9, id="some blocks"),
         pytest.param(SelectionKind.SWEEP, 21, id="all blocks and replays"),
         pytest.param(SelectionKind.TOPK, 2, id="top-k"),
@@ -423,8 +423,9 @@ def test_catch_up_completes_over_short_streams_while_rounds_continue(selection: 
         assert num_streams < 30, "the catch-up never completes"
         stream = run.connect(absent)
         run.deliver_up(absent)
-        while stream.down and stream.num_down < 12:
-            run.deliver_down(absent)
+        for _ in range(12):
+            if stream.down:
+                run.deliver_down(absent)
         run.cut(absent)
         commit_rounds(run, regular, 1)
     assert num_streams > 1

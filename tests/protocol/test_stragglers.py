@@ -88,6 +88,28 @@ def test_straggler_progress_follows_the_rounds_of_the_run() -> None:
     assert fractions == pytest.approx([run.replica.position.round / 5000] * 2, rel=0.05)
 
 
+def test_straggler_that_missed_a_commit_gets_it_from_its_own_log() -> None:
+    """A round of a sweep changes every block, so without the log the slow link would have to carry the whole model."""
+    run = SlowLink(num_parameters=400, selection=SelectionKind.SWEEP)
+    run.run_until_straggler()
+    worker = run.slow_worker
+    aggregator = run.member(worker).straggler_aggregator
+    assert aggregator is not None
+    run.drain(worker)
+    while aggregator.replica.position == worker.engine.replica.position:
+        run.train(worker)
+        run.run_io_callbacks(worker)
+        run.pass_time(0.1)
+        while worker.stream is not None and worker.stream.up:
+            run.deliver_up(worker)
+    run.cut(worker)
+    stream = run.connect(worker)
+    run.deliver_up(worker)
+    assert [(m.num_replayed, m.stale) for m in stream.down if isinstance(m, CatchUp)] == [(1, ())]
+    run.drain(worker)
+    np.testing.assert_array_equal(worker.engine.replica.vector, aggregator.replica.vector)
+
+
 @pytest.mark.slow
 def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     """This holds however much of its contribution had reached the server."""

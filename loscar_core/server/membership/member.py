@@ -110,12 +110,12 @@ class SnapshotTransfer:
 
     Attributes:
         stale: The blocks that have yet to be queued.
-        batch_size: Number of values that are queued at a time.
+        growth: Multiple of the member's snapshot chunk size that is queued at a time.
         last_sent_s: Server time at which the last batch was queued.
     """
 
     stale: Blocks
-    batch_size: int
+    growth: int = 1
     last_sent_s: float = -math.inf
 
 
@@ -128,6 +128,7 @@ class ReplicationProgress:
         transfer: The snapshot in progress. It is set exactly in the state `SENDING_SNAPSHOT`.
         sent_round: Last round whose commit was queued for the member; 0 if it needs a full snapshot.
         partial_snapshot: What the member holds of an interrupted catch-up.
+        num_overtaken: Number of catch-ups that were interrupted because they fell behind, since it was last ready.
         backlog_rounds: Number of rounds committed since the outbox was last empty.
         backlog_bytes: Size of the aggregates of those rounds.
         resync_sent: Whether a resync request was served since the outbox was last empty.
@@ -140,6 +141,7 @@ class ReplicationProgress:
     transfer: SnapshotTransfer | None = None
     sent_round: int = 0
     partial_snapshot: PartialSnapshot | None = None
+    num_overtaken: int = 0
     backlog_rounds: int = 0
     backlog_bytes: int = 0
     resync_sent: bool = False
@@ -362,6 +364,7 @@ class Member:
 
     def become_ready(self) -> None:
         self._set_replication(ReplicationState.READY)
+        self.replication.num_overtaken = 0
 
     def pause_streaming(self, replica: GlobalModelReplica) -> None:
         """Stop sending rounds to a worker that cannot keep up. It gets what it missed once its send queue is empty.
@@ -373,6 +376,7 @@ class Member:
         if progress.transfer is not None:
             progress.partial_snapshot = PartialSnapshot(replica.position, replica.digest, progress.transfer.stale)
             progress.sent_round = 0
+            progress.num_overtaken += 1
         self._stop_streaming()
 
     def require_resync(self) -> None:

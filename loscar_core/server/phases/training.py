@@ -187,7 +187,7 @@ class Training(PhaseHandler):
         )
 
     def on_outbox_empty(self, member: Member) -> None:
-        snapshot_fell_behind = member.replication.partial_snapshot is not None and not member.is_streaming
+        snapshot_fell_behind = member.replication.num_overtaken and not member.is_streaming
         if snapshot_fell_behind and member.straggler_aggregator is None and not self.aggregator.ended:
             self._demote(member)  # Its link cannot carry a snapshot in addition to the rounds.
         self.server.emit(*self._catch_up.on_outbox_empty(member, self.now))

@@ -65,7 +65,6 @@ class CatchUpSender:
         self._limits = aggregator.limits
         self._sizes = aggregator.limits.sizes
         self._avoids_snapshots = aggregator.memory_policy.spills_to_disk
-        self._min_batch_size = min(self._sizes.min_snapshot_chunk_size, self._sizes.snapshot_chunk_size)
         self._num_values = aggregator.replica.vector.size + aggregator.replica.buffers.size
 
     # --- The beginning of a catch-up ------------------------------------------------------------------------
@@ -151,7 +150,7 @@ class CatchUpSender:
             num_replayed=num_replayed,
             stale=stale,
         )
-        member.start_streaming(state.position.round, SnapshotTransfer(stale, self._min_batch_size) if stale else None)
+        member.start_streaming(state.position.round, SnapshotTransfer(stale) if stale else None)
         messages: list[ServerMessage] = [announcement]
         if num_replayed:
             messages += log.chunks(state.position.round - num_replayed, state.position.round)
@@ -205,20 +204,23 @@ class CatchUpSender:
         if (transfer := progress.transfer) is None:
             return []
         if now - transfer.last_sent_s < FAST_OUTBOX_DRAIN_S:
-            max_batch_size = self._sizes.max_snapshot_growth * self._sizes.snapshot_chunk_size
-            transfer.batch_size = min(max_batch_size, 2 * transfer.batch_size)
+            transfer.growth = min(self._sizes.max_snapshot_growth, 2 * transfer.growth)
         else:  # Queue less, so that commits do not wait behind the blocks.
-            transfer.batch_size = max(self._min_batch_size, transfer.batch_size // 2)
+            transfer.growth = max(1, transfer.growth // 2)
         return [SendToPeers((member.peer,), message) for message in self._next_blocks(member, transfer, now)]
 
     def _next_blocks(self, member: Member, transfer: SnapshotTransfer, now: float) -> list[ServerMessage]:
         """Return the next batch of a worker's stale values. After the last, add the averages that were withheld."""
         state = self._aggregator.aggregator_for(member).replica
         messages: list[ServerMessage] = []
-        remaining = transfer.batch_size
+        # After a catch-up has fallen behind, its chunks shrink, so that fewer commits are queued between two of them.
+        chunk_size = self._sizes.snapshot_chunk_size
+        reduced_size = max(self._sizes.min_snapshot_chunk_size, chunk_size // 4**member.replication.num_overtaken)
+        chunk_size = min(chunk_size, reduced_size)
+        remaining = transfer.growth * chunk_size
         while transfer.stale and remaining:
             block = transfer.stale[0]
-            count = min(block.stop - block.start, remaining, MAX_CHUNK_GROWTH_FACTOR * self._sizes.snapshot_chunk_size)
+            count = min(block.stop - block.start, remaining, MAX_CHUNK_GROWTH_FACTOR * chunk_size)
             values = state.snapshot_values(block.start, block.start + count).tobytes()
             messages.append(SnapshotChunk(SnapshotKind.CATCH_UP, block.start, self._num_values, values))
             transfer.stale = blocks_from(transfer.stale, block.start + count)

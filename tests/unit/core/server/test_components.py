@@ -61,7 +61,7 @@ def test_member_is_suspended_during_a_snapshot_transfer_or_resync() -> None:
         member.become_active()
 
     activate(member)
-    member.start_streaming(4, SnapshotTransfer((Block(4, 8),), 4))
+    member.start_streaming(4, SnapshotTransfer((Block(4, 8),)))
     assert (member.state, member.is_ready, member.is_streaming) == (MemberState.SUSPENDED, False, True)
     member.pause_streaming(make_replica())
     assert (member.replication.transfer, member.is_streaming, member.replication.sent_round) == (None, False, 0)
