@@ -108,7 +108,7 @@ def evaluate_average(task: Task, result: SimulationResult) -> Evaluation:
     model = task.make_model(0)
     view = FlatModel(model)
     view.load_parameters(mean[: view.layout.num_parameters])
-    view.load_buffers(mean[view.layout.num_parameters :])
+    view.load_buffers(mean[view.layout.num_parameters :][: view.layout.buffer_size])  # Without optimizer state.
     return task.evaluate(model)
 
 

@@ -20,7 +20,6 @@ from loscar_cli.commands import COMMAND_GROUPS, Command
 from loscar_cli.main import build_parser
 from loscar_core.errors import all_errors
 from loscar_core.server.status import (
-    AllReduceStatus,
     DepartureStatus,
     MemberStatus,
     RejectionStatus,
@@ -195,7 +194,6 @@ def status_fields_page() -> str:
         (ShareStatus, "Entries of `shares`"),
         (DepartureStatus, "Entries of `departures`"),
         (RejectionStatus, "Entries of `rejections`"),
-        (AllReduceStatus, "Entries of `all_reduces`"),
     ):
         rows = [(f"`{field.name}`", field.metadata["heading"], field.metadata["text"]) for field in fields(cls)]
         blocks += [f"## {title}", format_table(("Field", "Label", "Description"), rows)]

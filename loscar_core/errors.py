@@ -73,6 +73,12 @@ class DataMissingError(ConfigError):
     hint = "put the file where the message says, name its directory with --data-dir, or try --download"
 
 
+class MissingStateError(ConfigError):
+    """The run's method averages optimizer state, for which the worker's model has no buffers."""
+
+    hint = "create loscar.optim.MixVR before loscar.join, and train with it"
+
+
 class PortInUseError(ConfigError):
     """The server cannot listen on its address, because another process uses it."""
 

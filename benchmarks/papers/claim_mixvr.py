@@ -7,6 +7,7 @@ is evaluated twice, with separately tuned learning rates: at its last average, a
 Minibatch SGD and its Nesterov-accelerated form (momentum (r − 1)/(r + 2)) take one step on M·K samples per round.
 All learning rates are tuned on the same grid with the first seed. MixVR takes steps of η t, so its grid value is the
 size of the last step. MixVR and Local SGD run in LOSCAR's simulator; the minibatch baselines are implemented here.
+For MixVR, R counts synchronizations, each of which takes two of LOSCAR's rounds.
 
 Target: for R ≥ M, the excess loss of MixVR is at least 1.5 times lower than that of Local SGD's last average. The
 table also shows the ratio to the better of the two Local SGD results.
@@ -125,8 +126,8 @@ def mixvr(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Te
     method = f"mixvr:budget={budget},sync_fraction={SYNC_FRACTION},schedule=theory"
     local = budget - int(np.ceil(SYNC_FRACTION * budget - 1e-9))
     task.configure(lr=rate / (rounds * (local + 1)))
-    result = _simulated.simulate_method(task, method, workers=workers, rounds=rounds, seed=seed)
-    return torch.from_numpy(np.mean(result.vectors, axis=0, dtype=np.float64))
+    result = _simulated.simulate_method(task, method, workers=workers, rounds=2 * rounds, seed=seed)
+    return torch.from_numpy(np.mean(result.vectors, axis=0, dtype=np.float64)[: task.population[0].shape[1]])
 
 
 def local_sgd(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:

@@ -47,7 +47,7 @@ def train(task: Task, method: str, rounds: int, rate: float, seed: int) -> float
     if method.startswith("mixvr"):
         gamma = method.rpartition(" ")[2]
         text = f"mixvr:budget={budget},sync_fraction={SYNC_FRACTION},schedule=fixed,beta=0.1,gamma={gamma}"
-        result = _simulated.simulate_method(task, text, workers=WORKERS, rounds=rounds, seed=seed)
+        result = _simulated.simulate_method(task, text, workers=WORKERS, rounds=2 * rounds, seed=seed)
         return _simulated.evaluate_average(task, result).accuracy
     return minibatch(task, rounds, rate, seed, accelerated=method.startswith("accelerated"))
 

@@ -76,6 +76,7 @@ class Method:
         name: Name on the command line. It is set to `package.module:Class` for a custom method.
         fixed: Run settings that the user cannot change, such as `{"overlap_steps": 0}`.
         defaults: Run settings that apply unless the user gives them, such as `{"density": 1.0}`.
+        syncs_explicitly: If True, a worker contributes only when its loop calls `Session.sync`, and to the final round.
         ignores_catch_up: If True, a worker that catches up on missed rounds leaves its local parameters unchanged.
         requires_shared_selection: The reason why all workers must select the same coordinates, which rules out top-k
             selection; empty if they need not. It continues the sentence "method NAME, which …".
@@ -107,6 +108,7 @@ class Method:
     name: ClassVar[str]
     fixed: ClassVar[Mapping[str, Any]] = {}
     defaults: ClassVar[Mapping[str, Any]] = {}
+    syncs_explicitly: ClassVar[bool] = False
     ignores_catch_up: ClassVar[bool] = False
     requires_shared_selection: ClassVar[str] = ""
     option_aliases: ClassVar[Mapping[str, str]] = {}
@@ -144,10 +146,6 @@ class Method:
     def with_merge(self, kind: MergeKind) -> Method:
         """Return the method configured with the run's `--merge` option, or unchanged if it does not use that option."""
         return self
-
-    def required_config(self) -> Mapping[str, Any]:
-        """Return the run settings that the user cannot change: `fixed`, and any that follow from the options."""
-        return self.fixed
 
     @classmethod
     def options(cls) -> dict[str, MethodOption]:
@@ -244,10 +242,11 @@ def apply_method_config(method: Method, values: Mapping[str, Any], user_specifie
         ConfigError: If the user's settings conflict with the method, or if the method needs a run with a known end.
     """
     settings = {**values, **{name: value for name, value in method.defaults.items() if name not in user_specified}}
-    for name, value in method.required_config().items():
+    for name, value in method.fixed.items():
         if name in user_specified and values[name] != value:
-            option, shown = name.replace("_", "-"), "auto" if values[name] is None else _enum_value(values[name])
-            raise ConfigError(f"--{option} {shown} is not {method.name}, which has {_enum_value(value)}: leave it out")
+            given, required = ("auto" if v is None else _enum_value(v) for v in (values[name], value))
+            option = name.replace("_", "-")
+            raise ConfigError(f"--{option} {given} is not {method.name}, which has {required}: leave it out")
         settings[name] = value
     if "merge" in user_specified and not method.uses_merge:
         raise ConfigError(f"--merge is a setting of --method loscar: {method.name} has a merge of its own")

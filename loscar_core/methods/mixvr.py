@@ -1,6 +1,6 @@
 """Local MixVR (arXiv 2606.01128): its options, its run settings and its merge. `loscar.optim.MixVR` is its optimizer.
 
-Each worker uses double momentum. A budget of minibatches per round is split between local steps and one large minibatch
+Each worker uses double momentum. A budget of minibatches is split between local steps and one large minibatch
 at the synchronization. The components and schedules are the paper's; how they fit together is our reconstruction:
 
     state: weights w, query point x (the model), estimator d, step t = 1; at the start w = x, d = averaged gradient
@@ -9,24 +9,30 @@ at the synchronization. The components and schedules are the paper's; how they f
     synchronization:       w, x' and t as above; w and x' are averaged;
                            d ← ∇f(x̄; B) + (1 − β)(d − ∇f(x; B)) on the worker's minibatch B; d is averaged
 
-The run's rounds average x', which is the model. After each round, `Session.all_reduce` averages w and d. Rounds block,
-because the estimator d is valid only at the point where it was computed, and a delayed merge would move that point.
+Each of the two averages is one round of the run. Rounds block, because the estimator d is valid only at the point where
+it was computed, and a delayed merge would move that point.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from loscar_core.backports import StrEnum
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge
+from loscar_core.protocol.model_layout import Layout
 from loscar_core.selection.selectors import SelectionKind
 
-MAX_MINIBATCHES_PER_ROUND = 10**9
+MAX_BUDGET = 10**9
+
+STATE_BUFFERS = ("mixvr_w", "mixvr_d", "mixvr_d_round")
+"""Names of the model's buffers that hold w, the averaged d, and the number of the round in which d was averaged."""
+
+
+def has_state_buffers(layout: Layout) -> bool:
+    return any(spec.name.endswith(STATE_BUFFERS) for spec in layout.buffers)
 
 
 class MixVrSchedule(StrEnum):
@@ -43,7 +49,7 @@ class MixVr(Method):
     """Local MixVR: variance reduction with double momentum and an averaged gradient estimator.
 
     Attributes:
-        budget: Number K of minibatches per worker and round, including those of the synchronization.
+        budget: Number K of minibatches that each worker uses from one synchronization to the next.
         sync_fraction: Fraction α of the budget that the synchronization uses.
         schedule: Schedule of γ, β and the step size.
         gamma: Weight γ of w in the next query point, with `schedule=fixed`.
@@ -54,7 +60,8 @@ class MixVr(Method):
     """
 
     name = "mixvr"
-    fixed = {"overlap_steps": 0, "density": 1.0, "selection": SelectionKind.ALL}
+    fixed = {"local_steps": None, "overlap_steps": 0, "density": 1.0, "selection": SelectionKind.ALL}
+    syncs_explicitly = True
 
     budget: int = 16
     sync_fraction: float = 0.1
@@ -65,10 +72,8 @@ class MixVr(Method):
     def __post_init__(self) -> None:
         if not 0 < self.sync_fraction < 1:
             raise ConfigError(f"method mixvr: sync_fraction must be in (0, 1), got {self.sync_fraction:g}")
-        if not 0 < self.budget <= MAX_MINIBATCHES_PER_ROUND:
-            raise ConfigError(
-                f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{MAX_MINIBATCHES_PER_ROUND:g}"
-            )
+        if not 0 < self.budget <= MAX_BUDGET:
+            raise ConfigError(f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{MAX_BUDGET:g}")
         if self.local_steps < 1:
             raise ConfigError(
                 f"method mixvr: budget={self.budget} and sync_fraction={self.sync_fraction:g} leave "
@@ -87,7 +92,7 @@ class MixVr(Method):
 
     @property
     def local_steps(self) -> int:
-        """Number of local steps per round: the minibatches of `budget` that the synchronization does not use."""
+        """Number of local steps: the minibatches of `budget` that the synchronization does not use."""
         return self.budget - self.averaging_batches
 
     def step_coefficients(self, t: int) -> tuple[float, float, float]:
@@ -98,9 +103,6 @@ class MixVr(Method):
         if self.schedule is MixVrSchedule.THEORY:
             return float(t), 2.0 / (t + 2), 1.0 / t
         return 1.0, self.gamma, self.beta if t > 1 else 1.0
-
-    def required_config(self) -> Mapping[str, Any]:
-        return {**self.fixed, "local_steps": self.local_steps}
 
     def merge(self, merge_input: MergeInput) -> Merge:
         """Overwrite the parameters with the average, even if it does not contain this worker's contribution."""

@@ -18,8 +18,6 @@ from loscar_core.compression.lossless import pack, unpack
 from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchReport
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
-from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
@@ -280,6 +278,7 @@ class WorkerReport:
         overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
         device: Device that holds the model, for display: "cpu" or the name of a GPU. Empty if unknown.
         batch_fingerprint: A 64-bit hash of the worker's first batches, or 0 if it is unknown.
+        final_mask_fingerprint: A hash of the weights that the loop has zeroed in the final model, or 0 for none.
         step_offset: The run's step count in the worker's local model, minus `steps`.
         work: What the worker has trained, if it measures that.
     """
@@ -298,6 +297,7 @@ class WorkerReport:
     overhead_s: float = 0.0
     device: str = ""
     batch_fingerprint: int = 0
+    final_mask_fingerprint: int = 0
     step_offset: int = 0
     work: WorkReport | None = None
 
@@ -438,7 +438,6 @@ WorkerMessage = (
     | StopRun
     | Leave
     | SnapshotHeader
-    | AllReduceChunk
 )
 
 
@@ -667,5 +666,4 @@ ServerMessage = (
     | LogMessage
     | Goodbye
     | SnapshotChunk
-    | AllReduceResult
 )

@@ -17,6 +17,7 @@ from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import (
     LoscarError,
     MalformedMessageError,
+    MissingStateError,
     ModelMismatchError,
     RejectedError,
     RoundMismatchError,
@@ -24,6 +25,7 @@ from loscar_core.errors import (
     SupersededError,
     VersionMismatchError,
 )
+from loscar_core.methods.mixvr import MixVr, has_state_buffers
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
@@ -45,7 +47,7 @@ from loscar_core.protocol.model_layout import differing_buffers, require_same_la
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.batch_comparison import warn_about_batches
+from loscar_core.server.batch_comparison import warn_about_batches, warn_about_final_masks
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
@@ -307,6 +309,8 @@ class ServerStateMachine(ServerState):
         member.stats.record_heartbeat(heartbeat, committed_round)
         if has_new_fingerprint:
             warn_about_batches(self, member)
+        if report.final_mask_fingerprint:
+            warn_about_final_masks(self, member)
         # Before a worker has caught up, its count may precede a rollback.
         if self.phase is ServerPhase.RUNNING and member.replication.snapshot_acked and not is_discarded:
             self.reported_steps = max(self.reported_steps, report.run_steps)
@@ -418,6 +422,10 @@ class ServerStateMachine(ServerState):
                 f"this server is shard {self.config.shard} of the run; the worker expects shard {hello.shard}. "
                 "Give the worker the address of each shard, in order and separated by semicolons"
             )
+        # A returning worker is exempt, because its run's method replaces that of a restarted server.
+        needs_state = self.config.method.partition(":")[0] == MixVr.name and hello.shard.index == 0 and hello.term == 0
+        if needs_state and not has_state_buffers(hello.layout):
+            raise MissingStateError("the run's method is mixvr, but the worker's model lacks its buffers")
         if self.layout is None:
             size = hello.layout.num_parameters + hello.layout.buffer_size
             if size > self.limits.max_parameters:

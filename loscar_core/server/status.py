@@ -167,15 +167,6 @@ class RejectionStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AllReduceStatus:
-    """An all-reduce that is waiting for tensors."""
-
-    label: str = status_field("", "Label of the all-reduce; tensors with the same label are averaged together.")
-    offered: int = status_field(0, "Number of tensors that were received.")
-    missing: int = status_field(0, "Number of workers that have not sent their tensor.")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RunStatus:
     """Status of a run, as seen by its server."""
 
@@ -263,7 +254,6 @@ class RunStatus:
     departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 departures, oldest first.")
     rejection_counts: dict[str, int] = status_field({}, "Number of rejected streams and calls, by error class.")
     rejections: tuple[RejectionStatus, ...] = status_field((), "Rejections by peer and error class, latest first.")
-    all_reduces: tuple[AllReduceStatus, ...] = status_field((), "All-reduces that are waiting for tensors.")
 
 
 def is_fraction(name: str) -> bool:
@@ -300,7 +290,6 @@ def build_status(
     first_round: int = 0,
     phase: str | None = None,
     rejections: Sequence[RejectionStatus] = (),
-    all_reduces: Iterable[AllReduceStatus] = (),
 ) -> RunStatus:
     """Return the status of the run on `machine`, combined with values that only the transport layer knows.
 
@@ -362,7 +351,6 @@ def build_status(
         ),
         rejection_counts={kind: sum(r.count for r in rejections if r.kind == kind) for kind in rejected_kinds},
         rejections=tuple(rejections),
-        all_reduces=tuple(all_reduces),
     )
     return _with_account(status, machine)
 

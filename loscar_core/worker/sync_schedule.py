@@ -35,6 +35,9 @@ class SyncSchedule:
         overlap_steps: Number of steps from a capture to the merge (Q), or None to merge when the aggregate arrives.
 
     Attributes:
+        is_explicit: Whether a capture is due only on request, whatever the number of steps.
+        is_round_requested: Whether training waits, and captures if it can, until another round has opened.
+        open_round: The latest round that `next_action` has seen open, with all earlier rounds merged.
         in_flight_round: The round whose values were captured and whose aggregate is not merged yet, or None.
         in_final_round: Whether the round in flight ends training, so that no step may follow its capture.
     """
@@ -43,6 +46,9 @@ class SyncSchedule:
         self.local_steps = local_steps
         self.interval_s = interval_s
         self.overlap_steps = overlap_steps
+        self.is_explicit = False
+        self.is_round_requested = False
+        self.open_round = 0
         self.in_flight_round: int | None = None
         self.in_final_round = False
         self._training_ended = False  # Set once a final round is merged: later steps would be lost.
@@ -59,6 +65,7 @@ class SyncSchedule:
     def drain(self) -> None:
         """Join each round at once from now on, because training has ended."""
         self.local_steps = self.overlap_steps = 0
+        self.is_explicit = False
 
     def on_step(self) -> None:
         self.steps_since_merge += 1
@@ -80,6 +87,9 @@ class SyncSchedule:
             if is_awaited and not self.in_final_round and self._needs_overlap_steps():
                 return TrainingAction.TRAIN
             return TrainingAction.MERGE
+        if opened is not None and opened.plan.round != self.open_round:
+            self.open_round = opened.plan.round
+            self.is_round_requested = False  # Also if the worker has missed its round: the request was for that one.
         if opened is not None and opened.contributed and self.in_flight_round is None:
             self.on_capture(opened.plan)
         if self.in_flight_round is not None:
@@ -100,7 +110,7 @@ class SyncSchedule:
             return TrainingAction.CAPTURE
         # The round is late. Only with fixed N and Q does training wait for it, to keep runs reproducible.
         is_fixed = self.overlap_steps is not None and self.local_steps is not None
-        return TrainingAction.WAIT if is_fixed else TrainingAction.TRAIN
+        return TrainingAction.WAIT if is_fixed or self.is_round_requested else TrainingAction.TRAIN
 
     def on_capture(self, plan: RoundPlan) -> None:
         """Record that the local model was copied to send an update for the round that `plan` describes."""
@@ -136,6 +146,8 @@ class SyncSchedule:
         return self.overlap_steps is not None and self.steps_since_capture < self.overlap_steps
 
     def _is_capture_due(self, now: float) -> bool:
+        if self.is_explicit:
+            return self.is_round_requested
         if self.is_automatic:
             return True  # Contribute to every round that the server opens.
         if self.local_steps is not None:

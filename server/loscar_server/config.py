@@ -28,7 +28,6 @@ class StreamLimits:
     max_bandwidth: float | None = option(
         None, "limit the traffic of all workers together, in each direction", "RATE", parse=parse_bandwidth_limit
     )
-    max_all_reduce_bytes: int = option(10**9, "memory limit for `session.all_reduce`", "BYTES", minimum=0)
     streams_per_host: int = 512
     joins_per_second: int = 200
     max_fetches: int = 16

@@ -18,13 +18,11 @@ from functools import lru_cache, partial
 import grpc
 
 from loscar_core.compression.packed import load_kernels
-from loscar_core.errors import ConnectError, LoscarError, StopDeniedError
-from loscar_core.protocol.allreduce import AllReduceChunk
+from loscar_core.errors import ConnectError, LoscarError, MissingStateError, StopDeniedError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
-from loscar_core.server.allreduce import AllReducer
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
@@ -105,7 +103,6 @@ class ParameterService:
         self._on_effect = on_effect
         self._allocate_copy = allocate_copy
         self.streams = StreamTable()
-        self._all_reducer = AllReducer(machine, self.admission.limits.max_all_reduce_bytes)
         self._final_save = FinalCheckpointGate(save_final_state, self._apply_effects)
         self._downloads = ModelDownloads(machine, self.admission, on_effect, allocate_copy)
         self._stop_replicated = asyncio.Event()
@@ -206,10 +203,6 @@ class ParameterService:
             if isinstance(message, Hello):
                 stream.name = message.name
                 stream.cancel_timeout()
-            if isinstance(message, AllReduceChunk) and peer in self.machine.members.by_peer:
-                if self._all_reducer.on_chunk(self.machine.members.by_peer[peer], message, now):
-                    self._poll_all_reduces()
-                return
             effects = self.machine.on_message(peer, message, now, stream.caller)
             if isinstance(message, StopRun) and self.machine.is_stop_request_replicated:
                 self._stop_replicated.set()
@@ -228,24 +221,10 @@ class ParameterService:
     async def _write(self, stream: WorkerStream, context: Context, resume: pb.Resume) -> None:
         def on_drained() -> None:
             self._apply_effects(self.machine.on_outbox_empty(stream.peer, self.clock()))
-            self._send_all_reduce_chunk(stream.peer)
 
         if stream.id:
             await context.write(encode_frame(pb.Frame(resume=resume)))
         await stream.outbox.write_all(context.write, self.streams.count_sent, on_drained)
-
-    def _poll_all_reduces(self) -> None:
-        for peer in self._all_reducer.poll(self.clock()):
-            self._send_all_reduce_chunk(peer)
-
-    def _send_all_reduce_chunk(self, peer: int) -> None:
-        """Queue one chunk of an all-reduce result if the stream is idle, so that it does not delay the rounds."""
-        stream = self.streams.by_peer.get(peer)
-        if stream is not None and stream.outbox.queued_bytes == 0:
-            max_bytes = stream.outbox.rate_meter.max_message_bytes(1 << 18)
-            chunk = self._all_reducer.next_chunk(peer, max_bytes)
-            if chunk is not None:
-                stream.outbox.put(encode_server_message(chunk))
 
     def _apply_effects(self, effects: list[fx.ServerEffect]) -> None:
         for effect in self._final_save.filter(effects):
@@ -261,13 +240,10 @@ class ParameterService:
         match effect:
             case fx.StreamRejected(peer, error):
                 stream = self.streams.by_peer.get(peer)
-                if stream is not None:
+                # A task's worker learns the run's method from MissingStateError, and joins again at once.
+                if stream is not None and not isinstance(error, MissingStateError):
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
-            case fx.MemberLeft(departure):
-                self._all_reducer.on_departure(departure, self.clock())
-            case fx.RunStarted(position) if self.machine.replica is not None:
-                if position.round > 0:
-                    self._all_reducer.on_recovery(self.machine.replica.members, self.clock())
+            case fx.RunStarted() if self.machine.replica is not None:
                 if MemoryPolicy.for_model(self.machine.replica.vector.size, self.machine.limits.sizes).compiles_codecs:
                     # Rounds use the NumPy codecs until the thread has finished.
                     threading.Thread(target=load_kernels, name="load kernels").start()
@@ -297,7 +273,6 @@ class ParameterService:
                 self._drop_stalled(now)
                 self._drop_revoked()
                 self._downloads.release_abandoned()
-                self._poll_all_reduces()
             wakeup_s = self.machine.next_wakeup()
             sleep_s = (
                 MAX_TICK_INTERVAL_S
@@ -364,7 +339,6 @@ class ParameterService:
             first_round=self.first_round,
             phase=self.phase.value,
             rejections=self.admission.rejections.status(now),
-            all_reduces=self._all_reducer.status(),
         )
         if (tunnels := self.admission.tunnels) is None:
             return status

@@ -29,6 +29,8 @@ def documented_methods() -> dict[str, list[str]]:
 
 
 def format_value(value: Any) -> str:
+    if value is None:
+        return "auto"
     return f"{value:g}" if isinstance(value, float) else str(value.value if isinstance(value, Enum) else value)
 
 

@@ -12,7 +12,6 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -193,7 +192,8 @@ def test_member_with_an_expired_join_url_keeps_training(processes: Processes, tm
     model, expires = torch.nn.Linear(3, 2), int(time.time()) + 4
     with loscar.join(JoinUrlIssuer(tmp_path).issue("anna", expires), model) as session:
         wait_until(lambda: session.step() or time.time() > expires, "the join URL expires")
-        assert session.all_reduce(torch.ones(2)).tolist() == [1, 1]
+        last_round = session.round + 2
+        wait_until(lambda: session.step() or session.round >= last_round, "rounds go on")
         assert session.status.reconnects == 0
         session.close()
 
@@ -333,7 +333,7 @@ def test_certificate_swap_after_the_fingerprint_check_is_rejected(
     assert not any(changing.received)
 
 
-def test_all_reduce_survives_a_temporary_impostor(
+def test_session_survives_a_temporary_impostor(
     identities: list[Path],
     impostor: Callable[..., Impostor],
     processes: Processes,
@@ -352,13 +352,13 @@ def test_all_reduce_survives_a_temporary_impostor(
 
     try:
         forwarded_url = join_url.replace(server.address, gate.address)
-        with loscar.join(forwarded_url, torch.nn.Linear(3, 2)) as session, ThreadPoolExecutor(1) as pool:
+        with loscar.join(forwarded_url, torch.nn.Linear(3, 2)) as session:
             redirect(impostor(identities[1]).address)
-            average = pool.submit(session.all_reduce, torch.ones(2))
             rejection = re.compile("does not match the join URL")
-            wait_until(lambda: average.done() or rejection.search(caplog.text), "the session rejects the impostor")
+            wait_until(lambda: session.step() or rejection.search(caplog.text), "the session rejects the impostor")
             redirect(server.address)
-            assert average.result().tolist() == [1, 1]
+            last_round = session.status.position.round + 2
+            wait_until(lambda: session.step() or session.round >= last_round, "rounds go on")
             session.close()
     finally:
         gate.close()

@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from mixvr_reference import mixvr_iterates
 from numpy.typing import NDArray
 from paths import HARNESS
 from processes import Processes
@@ -28,6 +29,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from loscar.tasks import load_task
 from loscar.tasks.base import Task
 from loscar.tasks.partition import BatchIterator, partition
+from loscar_core.methods import parse_method
+from loscar_core.methods.mixvr import MixVr
 from loscar_core.selection.selectors import SelectionKind
 
 ROUNDS = 20
@@ -88,7 +91,9 @@ def digits() -> Task:
 def reference(case: Case, task: Task) -> Vectors:
     """Return every worker's parameters after the last round, computed with the paper's equations."""
     if case.method.startswith("mixvr"):
-        return mixvr(case, task)
+        method = parse_method(case.method)
+        assert isinstance(method, MixVr)
+        return [mixvr_iterates(task, method, len(case.local), ROUNDS, SEED)[-1]] * len(case.local)
     n = len(case.local)
     models = [task.make_model(SEED) for _ in range(n)]
     batches = [
@@ -119,45 +124,6 @@ def reference(case: Case, task: Task) -> Vectors:
     return [parameters_to_vector(m.parameters()).detach().double().numpy() for m in models]
 
 
-def mixvr(case: Case, task: Task) -> Vectors:
-    """Return every worker's parameters under Local MixVR with constant weights."""
-    n, budget, local, gamma, beta = len(case.local), 5, 3, 0.8, 0.3
-    model = task.make_model(SEED)
-    streams = [
-        BatchIterator(task.train, partition(task.labels(), "iid", n, i, SEED), task.batch_size, seed=SEED, slot=i)
-        for i in range(n)
-    ]
-
-    def gradient(x: torch.Tensor, batch: object) -> torch.Tensor:
-        vector_to_parameters(x.float(), model.parameters())
-        gradients = torch.autograd.grad(task.loss(model, batch), list(model.parameters()))  # type: ignore[arg-type]
-        return torch.cat([g.reshape(-1) for g in gradients]).double()
-
-    x0 = parameters_to_vector(model.parameters()).detach().double()
-    x, w = [x0.clone() for _ in range(n)], [x0.clone() for _ in range(n)]
-    firsts = [[gradient(x0, next(s)) for _ in range(budget - local)] for s in streams]
-    d = [sum(sum(g) / len(g) for g in firsts) / n] * n
-    for _ in range(ROUNDS):
-        for i in range(n):
-            for _ in range(local):
-                z = next(streams[i])
-                w[i] = w[i] - task.lr * d[i]
-                new = gamma * w[i] + (1 - gamma) * x[i]
-                d[i] = gradient(new, z) + (1 - beta) * (d[i] - gradient(x[i], z))
-                x[i] = new
-        w = [w[i] - task.lr * d[i] for i in range(n)]
-        moved = [gamma * w[i] + (1 - gamma) * x[i] for i in range(n)]
-        w_mean, x_mean = sum(w) / n, sum(moved) / n
-        for i in range(n):
-            samples = [next(streams[i]) for _ in range(budget - local)]
-            new_gradient = sum(gradient(x_mean, z) for z in samples) / len(samples)
-            old_gradient = sum(gradient(x[i], z) for z in samples) / len(samples)
-            d[i] = new_gradient + (1 - beta) * (d[i] - old_gradient)
-        d = [sum(d) / n] * n
-        x, w = [x_mean.clone() for _ in range(n)], [w_mean.clone() for _ in range(n)]
-    return [v.numpy() for v in x]
-
-
 def merged(
     case: Case, round_: int, z: torch.Tensor, y: torch.Tensor, mean: torch.Tensor, density: float
 ) -> torch.Tensor:
@@ -186,7 +152,7 @@ def server_flags(case: Case) -> list[str]:
         "--method": case.method,
         "--selection": case.selection,
         "--wire-dtype": "float32",
-        "--rounds": str(ROUNDS),
+        "--rounds": str(2 * ROUNDS if case.method.startswith("mixvr") else ROUNDS),
         "--final-round": "none",
         "--seed": str(SEED),
         "--min-workers": str(len(case.local)),
@@ -216,6 +182,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Case, Vector
                     "workers": 3,
                     "local": case.local[i],
                     "overlap": case.overlap[i],
+                    "is_mixvr": case.method.startswith("mixvr"),
                     "seed": SEED,
                     "out": str(directory / f"{number}-{i}.npy"),
                 }

@@ -1,7 +1,7 @@
 """A worker process for the comparison with the paper. Usage: `paper_worker.py JOBS.json`.
 
-JOBS is a list of objects with the keys address, name, slot, workers, local, overlap, seed and out. The worker joins
-each run in turn and saves its final parameters and step count to `out`. The runs share a process only to import
+JOBS is a list of objects with the keys address, name, slot, workers, local, overlap, is_mixvr, seed and out. The worker
+joins each run in turn and saves its final parameters and step count to `out`. The runs share a process only to import
 torch once: each has its own session, server and model.
 """
 
@@ -19,7 +19,6 @@ import loscar
 from loscar.optim.mixvr import MixVR
 from loscar.tasks import load_task
 from loscar.tasks.partition import BatchIterator, partition
-from loscar_core.methods.mixvr import MixVr
 
 
 def main(path: str) -> None:
@@ -32,15 +31,13 @@ def main(path: str) -> None:
         optimizer = PlainSgd(list(model.parameters()), task.lr)
         indices = partition(task.labels(), "iid", job["workers"], job["slot"], job["seed"])
         batches = BatchIterator(task.train, indices, task.batch_size, seed=job["seed"], slot=job["slot"])
-        schedule = {"local_steps": job["local"], "overlap_steps": job["overlap"]}
+        schedule = {} if job["is_mixvr"] else {"local_steps": job["local"], "overlap_steps": job["overlap"]}
         losses = (partial(task.loss, model, batch) for batch in batches)
+        mixvr = MixVR(model, lr=task.lr, minibatch=partial(next, losses)) if job["is_mixvr"] else None
         with loscar.join(job["address"], model, name=job["name"], slot=job["slot"], **schedule) as session:
-            is_mixvr = isinstance(session.status.method, MixVr)
-            mixvr = MixVR(model, lr=task.lr, minibatch=partial(next, losses))
-            while not session.finished:
-                if is_mixvr:
-                    mixvr.synchronize(session)
-                    loss = mixvr.take_step(next(losses))
+            while not session.finished and (mixvr is None or mixvr.synchronize(session)):
+                if mixvr is not None:
+                    loss = mixvr.step(next(losses))
                 else:
                     loss = next(losses)()
                     loss.backward()

@@ -73,7 +73,6 @@ def wrap_first(server: str) -> None:
     model = Ddp(model_of(RANK))
     with loscar.join(server, model, name="first") as session:
         assert session.name == "first"
-        assert torch.equal(session.all_reduce(torch.tensor([2.0, 6.0]) * RANK), torch.tensor([1.0, 3.0]))
         train(session, model)
         for _ in range(2):  # Steps after the run has finished. Leaving the block undoes the second update.
             session.step()
@@ -85,7 +84,6 @@ def wrap_first(server: str) -> None:
 def join_first(server: str) -> None:
     model = model_of(2 + RANK)
     with loscar.join(server, model) as session:
-        session.all_reduce(torch.tensor([1.0, 3.0]))
         train(session, Ddp(model), 10)  # Leaving the block waits for the run to finish.
     print(zlib.crc32(session.copy_local_values().tobytes()))
 
@@ -99,12 +97,11 @@ def mixvr(server: str) -> None:
         x = torch.randn(16, 20, generator=data).to(DEVICE)
         return lambda: (model(x) - x[:, :1].sin()).square().mean()
 
+    optimizer = MixVR(model, lr=0.05, minibatch=minibatch)
     with loscar.join(server, model, on_round=metrics.record_round) as session:
         metrics.session = session
-        optimizer = MixVR(model, lr=0.05, minibatch=minibatch)
-        while not session.finished:
-            optimizer.synchronize(session)
-            session.step(loss=optimizer.take_step(minibatch()))
+        while optimizer.synchronize(session):
+            session.step(loss=optimizer.step(minibatch()))
             assert same_on_all_ranks(zlib.crc32(session.copy_local_values()[: session.layout.num_parameters].tobytes()))
     samples = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
     assert samples["loscar_worker_round"] == session.round

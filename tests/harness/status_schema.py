@@ -16,7 +16,6 @@ _STATUS_TYPES = (
     status.ShareStatus,
     status.DepartureStatus,
     status.RejectionStatus,
-    status.AllReduceStatus,
 )
 
 

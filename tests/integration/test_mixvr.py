@@ -1,8 +1,10 @@
-"""Tests of Local MixVR: its budget, its step coefficients, and workers that join late."""
+"""Tests of Local MixVR: its options, its iterates, and workers that join late, die or lose their server."""
 
 from __future__ import annotations
 
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,10 +12,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from mixvr_reference import mixvr_iterates
 from paths import HARNESS
 from processes import Processes, status_of, wait_until
 from torch import nn
 
+import loscar
 from loscar._torch.flat_model import FlatModel
 from loscar.optim.mixvr import MixVR
 from loscar.tasks import load_task
@@ -21,9 +25,7 @@ from loscar_cli.run_dir.summary import CONTRIBUTION_COUNTS
 from loscar_core.errors import ConfigError
 from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.mixvr import MixVr, MixVrSchedule
-from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.term_history import Position
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
@@ -67,13 +69,6 @@ def run_config(text: str, **values: object) -> RunConfig:
     return RunConfig(**apply_method_config(method, values | {"method": method.to_spec()}, ()))
 
 
-def test_local_steps_follow_from_the_budget() -> None:
-    config = run_config("mixvr:budget=8,sync_fraction=0.25")
-    assert (config.local_steps, config.overlap_steps, config.selection) == (6, 0, SelectionKind.ALL)
-    with pytest.raises(ConfigError, match="--local-steps 5 is not mixvr, which has 6"):
-        apply_method_config(parse_method("mixvr:budget=8,sync_fraction=0.25"), {"local_steps": 5}, ["local_steps"])
-
-
 def test_step_coefficients_follow_the_schedule() -> None:
     theory = MixVr()
     assert theory.step_coefficients(1) == (1.0, 2 / 3, 1.0)
@@ -102,65 +97,55 @@ def test_single_worker_without_noise_finds_the_minimum() -> None:
         optimizer.step()
 
 
-def status_at(round: int, text: str = "mixvr") -> Any:
-    """Return a fake `SessionStatus` of a worker that joined in the given round."""
-    joined = {"joined_at_start": round == 0, "position": Position(1, round)}
-    return SimpleNamespace(method=parse_method(text), round=0, **joined)
+@pytest.mark.parametrize(
+    ("text", "lr"),
+    [("mixvr:budget=5,sync_fraction=0.3", 0.001), ("mixvr:budget=4,schedule=fixed,gamma=0.8,beta=0.3", 0.1)],
+)
+def test_simulated_iterates_match_the_reference(text: str, lr: float) -> None:
+    """The workers differ in speed, so the slowest one is the last in every round."""
+    task, method = load_task("digits", batch_size=16, lr=lr), parse_method(text)
+    assert isinstance(method, MixVr)
+    for synchronizations in (1, 6):
+        config = run_config(text, rounds=2 * synchronizations, seed=3, final_round=FinalRound.NONE)
+        result = Simulation(SimulationPlan(task, config, 3, (LinkSpec(),) * 3, (0.01, 0.05, 7.0))).run()
+        expected = mixvr_iterates(task, method, 3, synchronizations, seed=3)
+        distance = np.linalg.norm(expected[-1] - expected[0])
+        for vector in result.vectors:
+            assert np.linalg.norm(vector[: expected[-1].size] - expected[-1]) < 1e-3 * distance
+
+
+def status_at(open_round: int, text: str = "mixvr:budget=8,sync_fraction=0.25") -> Any:
+    return SimpleNamespace(method=parse_method(text), open_round=open_round)
 
 
 def make_optimizer(model: nn.Module, loss: Any) -> MixVR:
     return MixVR(model, lr=0.1, minibatch=lambda: loss)
 
 
-def test_optimizer_adopts_the_method_options_of_the_run() -> None:
+def test_run_of_another_method_is_rejected() -> None:
     model = nn.Linear(2, 1)
-    optimizer = make_optimizer(model, lambda: (model.weight.sum() + model.bias) ** 2)
-    optimizer.prepare_sync(status_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"))
-    assert optimizer._method == parse_method("mixvr:budget=4,sync_fraction=0.5,schedule=fixed")
     with pytest.raises(ConfigError, match="the run's method is dppf, not mixvr"):
-        make_optimizer(model, lambda: model.weight.sum()).prepare_sync(status_at(0, "dppf"))
+        make_optimizer(model, model.weight.sum).prepare_round(status_at(1, "dppf"))
 
 
-@pytest.mark.parametrize("round_", [0, 1, 2, 40])
-def test_new_worker_starts_at_the_step_count_of_the_others(round_: int) -> None:
-    """Each round has ⌊(1 − α)K⌋ local steps and one synchronization step.
-
-    Only a worker that joins at the start has a vector to average immediately.
-    """
+@pytest.mark.parametrize(("open_round", "t"), [(1, 1), (2, 1), (3, 8), (4, 8), (81, 281)])
+def test_new_worker_starts_at_the_step_count_of_the_others(open_round: int, t: int) -> None:
+    """Each synchronization has ⌊(1 − α)K⌋ local steps and one of its own. Odd rounds have no steps."""
     model = nn.Linear(2, 1)
     optimizer = make_optimizer(model, lambda: model.weight.sum())
-    vector = optimizer.prepare_sync(status_at(round_, "mixvr:budget=8,sync_fraction=0.25"))
-    assert optimizer.param_groups[0]["t"] == 1 + round_ * 7
-    assert (vector is None) == (round_ > 0)
+    assert optimizer.prepare_round(status_at(open_round)) == (open_round % 2 == 1)
+    assert optimizer.param_groups[0]["t"] == t
 
 
-def test_synchronization_steps_averages_and_corrects() -> None:
-    """Without noise, the estimator equals the gradient, also at the average. Only a merged round synchronizes."""
-    model = nn.Linear(3, 1, bias=False)
-
-    def loss() -> torch.Tensor:
-        return 0.5 * (model.weight**2).sum()
-
-    optimizer, model_sync = (
-        make_optimizer(model, loss),
-        status_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"),
-    )
-    state = optimizer.state[model.weight]
-    assert optimizer.prepare_sync(model_sync) is not None
-    assert optimizer.prepare_sync(model_sync) is None
-    for _ in range(2):
-        optimizer.take_step(loss)
-    assert optimizer.param_groups[0]["t"] == 4  # This includes the synchronization step.
-    assert not torch.equal(state["x_prev"], model.weight)
-    model_sync.round = 1
-    average = torch.tensor([[2.0, -1.0, 0.5]])
-    with torch.no_grad():
-        model.weight.copy_(average)
-    vector = optimizer.prepare_sync(model_sync)
-    assert vector is not None
-    torch.testing.assert_close(vector, torch.cat([state["w"][0], average[0]]))
-    optimizer.load_average(torch.arange(6.0))
-    assert (state["w"].tolist(), state["d"].tolist()) == ([[0, 1, 2]], [[3, 4, 5]])
+@pytest.mark.parametrize(("marker", "expected"), [(9.0, 5.0), (7.0, 1.0), (8.98, 1.0)])
+def test_averaged_estimator_is_adopted_only_if_all_contributors_refreshed_it(marker: float, expected: float) -> None:
+    """Nobody may have contributed to round 9, or a worker that has stopped may have repeated the d of round 7."""
+    model = nn.Linear(1, 1, bias=False)
+    optimizer = make_optimizer(model, lambda: model.weight.sum())
+    model.get_buffer("mixvr_d").fill_(5.0)
+    model.get_buffer("mixvr_d_round").fill_(marker)
+    optimizer.prepare_round(status_at(10))
+    assert optimizer.state[model.weight]["d"].item() == expected
 
 
 def test_estimator_follows_weights_that_were_overwritten() -> None:
@@ -171,12 +156,12 @@ def test_estimator_follows_weights_that_were_overwritten() -> None:
         return (model.weight**4).sum()
 
     optimizer = make_optimizer(model, loss)
-    optimizer.prepare_sync(status_at(6, "mixvr:schedule=fixed"))
+    optimizer.prepare_round(status_at(6, "mixvr:schedule=fixed"))
     for _ in range(3):
         with torch.no_grad():
             model.weight.copy_(torch.randn(1, 3))
-        optimizer.take_step(loss)
-        torch.testing.assert_close(optimizer.state[model.weight]["d"], 4 * model.weight.detach() ** 3)
+        optimizer.step(loss)
+        torch.testing.assert_close(optimizer.state[model.weight]["d"], 4 * model.weight.detach()[0] ** 3)
 
 
 def test_parameters_that_are_not_float32_are_rejected() -> None:
@@ -211,22 +196,22 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
 def test_optimizer_state_survives_a_state_dict_round_trip() -> None:
     model = nn.Linear(3, 1)
     optimizer = make_optimizer(model, lambda: model.weight.sum())
-    optimizer.prepare_sync(status_at(0))
+    optimizer.prepare_round(status_at(2))
     for _ in range(3):
-        optimizer.take_step(lambda: (model.weight**2).sum())
+        optimizer.step(lambda: (model.weight**2).sum())
     restored = make_optimizer(model, lambda: model.weight.sum())
     restored.load_state_dict(optimizer.state_dict())
     assert restored.param_groups[0]["t"] == 4
     assert str(restored.state_dict()) == str(optimizer.state_dict())
-    assert restored.prepare_sync(status_at(5, "mixvr:budget=8,sync_fraction=0.25")) is None
-    assert restored.param_groups[0]["t"] == 36
+    assert not restored.prepare_round(status_at(2))
+    assert restored.param_groups[0]["steps_left"] == 3
     torch.testing.assert_close(restored.state[model.weight]["d"], optimizer.state[model.weight]["d"])
 
 
 def test_loss_with_restarted_workers_is_close_to_the_loss_without() -> None:
     """A new worker's estimator must match the model that the worker received."""
     task = load_task("digits", batch_size=16)
-    config = run_config("mixvr:budget=8,schedule=fixed", rounds=30, seed=3)
+    config = run_config("mixvr:budget=8,schedule=fixed", rounds=60, seed=3)
     results = []
     for churn in (0.0, 0.34):
         crashes = WorkerChurn(churn, interval_s=0.4, downtime_s=0.1)
@@ -243,7 +228,7 @@ def test_loss_with_restarted_workers_is_close_to_the_loss_without() -> None:
 
 @pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_path: Path, shards: int) -> None:
-    """The server sends the method to the workers. With two shards, the first server averages w and d."""
+    """The server sends the method to the workers. With two shards, the first server holds w and d."""
     common = (
         "--method",
         "mixvr:budget=4,schedule=fixed",
@@ -258,7 +243,7 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
     servers = []
     for i in range(shards):
         flags = ("--shard", f"{i}/{shards}") if shards > 1 else ()
-        servers.append(processes.server(*common, *flags, *(("--rounds", "25") if i == 0 else ())))
+        servers.append(processes.server(*common, *flags, *(("--rounds", "50") if i == 0 else ())))
     arguments = (";".join(server.address for server in servers), "--task", "tiny_task:Tiny")
     workers = []
     for i in range(3):
@@ -268,4 +253,65 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
     workers[2].signal(signal.SIGKILL)
     assert [worker.wait() for worker in workers[:2]] == [0, 0]
     assert (tmp_path / "0").read_bytes() == (tmp_path / "1").read_bytes()
-    assert "continues with its local gradient estimate" not in workers[0].err + workers[1].err
+    assert "MissingStateError" not in servers[0].err
+
+
+class Quadratic:
+    """A worker without noise, whose estimator must therefore always equal the gradient x."""
+
+    def __init__(self, address: str, name: str) -> None:
+        self.model = nn.Linear(3, 1, bias=False)
+        self.optimizer = MixVR(self.model, lr=0.01, minibatch=lambda: self.loss)
+        self.session = loscar.join(address, self.model, name=name)
+
+    def loss(self) -> torch.Tensor:
+        return 0.5 * self.model.weight.square().sum()
+
+    def train_until(self, open_round: int) -> list[float]:
+        """Train until an even round from `open_round` on has opened, and return x, w and d at its start."""
+        while self.optimizer.synchronize(self.session):
+            d = self.optimizer.state[self.model.weight]["d"]
+            if self.session.status.open_round >= open_round:
+                torch.testing.assert_close(d, self.model.weight.detach()[0])
+                return [*self.model.weight[0].tolist(), *self.model.get_buffer("mixvr_w").tolist(), *d.tolist()]
+            self.session.step(self.optimizer.step(self.loss))
+        raise AssertionError("the run has ended")
+
+
+QUADRATIC_FLAGS = ("--method", "mixvr:budget=4,schedule=fixed,gamma=0.3", "--min-workers", "1", "--run-name", "r")
+
+
+def test_late_worker_receives_w_and_d(processes: Processes) -> None:
+    server = processes.server(*QUADRATIC_FLAGS)
+    first = Quadratic(server.address, "first")
+    with closing(first.session):
+        state = first.train_until(10)
+        assert state[:3] != state[3:6], "w equals x, so a worker could guess it"
+        late = Quadratic(server.address, "late")
+        with closing(late.session), ThreadPoolExecutor(2) as pool:
+            assert late.model.get_buffer("mixvr_w").tolist() == state[3:6]
+            assert late.train_until(10) == state
+            states = list(pool.map(lambda worker: worker.train_until(16), (first, late)))
+    assert states[0] == states[1] != state
+
+
+def test_restarted_server_continues_with_the_same_iterates(processes: Processes) -> None:
+    states = []
+    for restarts in (False, True):
+        server = processes.server(*QUADRATIC_FLAGS)
+        torch.manual_seed(0)
+        worker = Quadratic(server.address, "w")
+        with closing(worker.session):
+            worker.train_until(6)
+            if restarts:
+                server.signal(signal.SIGKILL)
+                server.wait()
+                worker.session.set_address(processes.server(*QUADRATIC_FLAGS).address)
+            states.append(worker.train_until(12))
+    assert states[0] == states[1]
+
+
+def test_worker_without_the_optimizer_is_rejected(processes: Processes) -> None:
+    server = processes.server(*QUADRATIC_FLAGS)
+    with pytest.raises(ConfigError, match="lacks its buffers"):
+        loscar.join(server.address, nn.Linear(3, 1))

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-import torch
 from doc_pages import ROOT
 from processes import Process, Processes, descendants, status_of, wait_until
 from rank_script import model_of
@@ -38,7 +37,6 @@ def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, t
         for p in start_ranks(processes, tmp_path, scenario, server.address)
     ]
     with loscar.join(server.address, model_of(9)) as session:
-        assert torch.equal(session.all_reduce(torch.tensor([1.0, 3.0])), torch.tensor([1.0, 3.0]))
         while not session.finished:
             session.step()
     for process in started:
@@ -55,7 +53,7 @@ def test_errors_are_raised_on_all_ranks(processes: Processes, tmp_path: Path) ->
 
 @pytest.mark.slow
 def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--method", "mixvr:budget=4,sync_fraction=0.5", "--min-workers", "1", "--rounds", "5")
+    server = processes.server("--method", "mixvr:budget=4,sync_fraction=0.5", "--min-workers", "1", "--rounds", "10")
     started = start_ranks(processes, tmp_path, "mixvr", server.address)
     assert [process.wait(WAIT_S) for process in started] == [0, 0], started[0].err + started[1].err
     assert started[0].out == started[1].out

@@ -67,7 +67,6 @@ def test_training_thread_does_not_use_the_engine(
     with loscar.join(address, model, state_dict=state) as session:
         next(iter(session.batch_sampler(100, 10)))
         train(session)
-        session.all_reduce(torch.ones(2))
         with session.global_model():
             session.stop_run()
     assert session.finished

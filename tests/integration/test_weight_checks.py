@@ -259,9 +259,10 @@ def test_edits_of_the_final_model_cause_a_warning_only_if_the_workers_disagree(
 
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(work, range(2))
-    reports = {message.split(",")[0] for message in warnings_in(caplog)}
     assert torch.allclose(first, second, rtol=0.01) == (edit is not mask_own_row)
-    assert reports == ({"the workers end with different values of weight"} if edit is mask_own_row else set())
+    assert server.wait() == 0
+    assert server.err.count("end with different models") == (edit is mask_own_row)
+    assert not warnings_in(caplog)
 
 
 @pytest.mark.slow
@@ -285,6 +286,8 @@ def test_workers_with_a_shared_constraint_may_load_their_own_weights_at_the_end(
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(work, range(2)))
     assert warnings_in(caplog) == []
+    assert server.wait() == 0
+    assert "different models" not in server.err
 
 
 @pytest.mark.slow

@@ -14,19 +14,15 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import wait
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import Self
 
-from loscar._sync.allreduce import AllReduce
 from loscar._sync.ddp_ranks import RankBroadcast
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.pickled_session import PickledSessionStub
@@ -48,15 +44,10 @@ from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import (
     NO_SPLIT_REMEDY,
     ConfigError,
-    InterruptedRunError,
-    MalformedMessageError,
     ModelChangedError,
-    NonFiniteError,
-    ServerLostError,
     SessionFailedError,
     StopDeniedError,
 )
-from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, Validation
@@ -72,13 +63,9 @@ T = TypeVar("T")
 log = logging.getLogger("loscar.worker")
 
 WAIT_POLL_INTERVAL_S = 1.0
-ALL_REDUCE_POLL_S = 0.1
 MAX_ERROR_DETAIL_LENGTH = 500
 NUM_COMPARED_EDITED_VALUES = 1024
 SAMPLE_WARNING_STEP = 20
-
-FINAL_COMPARISON_TIMEOUT_S = 3.0
-"""Seconds for which a worker whose loop has edited the final model waits for the others, to compare their models."""
 
 
 @dataclass(slots=True)
@@ -109,7 +96,7 @@ class Session:
     When a `with` block ends normally, the session calls `finish` and then `close`, so a run ends at the latest when the
     blocks of all its workers have ended. After an error or a call of `drain`, the session only closes.
 
-    If several ranks form one worker, all of them must call `step`, `all_reduce`, `global_model`, `state_dict`, `drain`
+    If several ranks form one worker, all of them must call `step`, `sync`, `global_model`, `state_dict`, `drain`
     and `finish`, and leave the `with` block, in the same order. A rank that deviates raises ConfigError. On all ranks,
     the properties hold the values of rank 0 as of the last such call.
 
@@ -156,8 +143,6 @@ class Session:
         self._interrupted = False
         self._deadline_s = math.inf  # At which `finish` or `drain` stops waiting.
         self._wait_log: WaitLogger | None = None  # Created when the worker starts to wait for the end of the run.
-        self._num_all_reduces = 0
-        self._num_unlabeled_all_reduces = 0
         self._holds_global_model = False
         self._warned_about_late_steps = False
         self._backward_losses = BackwardLossObserver()
@@ -338,6 +323,37 @@ class Session:
         if loss is not None and not self._step_counter.is_step_skipped and not self.finished:
             self.report_loss(loss)
         self._step_counter.on_session_step(may_defer=not self.closed)
+
+    def sync(self) -> bool:
+        """Contribute to the open round now, and block until its average is merged and the next round has opened.
+
+        This is how a loop takes part in rounds if the run's method has `syncs_explicitly`, as MixVR does. A worker that
+        has missed the round only merges its average.
+
+        Returns:
+            Whether training can go on: False if the run has finished or `interrupt` was called.
+
+        Raises:
+            ConfigError: If the run's method schedules the rounds itself.
+            LoscarError: If the session is closed, or fails while waiting.
+
+        Example:
+            >>> if session.status.method.syncs_explicitly:
+            ...     session.sync()
+        """
+
+        def sync() -> bool:
+            if not self.status.method.syncs_explicitly:
+                raise ConfigError(f"sync() is not for method {self.status.method.name}, whose rounds follow the steps")
+            if not self._is_open:
+                raise SessionFailedError("sync() after the session was closed, or in a forked process")
+            self._require_local_model()
+            self._servers.request_round()
+            with self._servers.stats.count_overhead():
+                self._synchronize()
+            return not (self._servers.finished or self._should_stop_waiting)
+
+        return self._call("sync", sync)
 
     def register_optimizer(self, optimizer: Optimizer) -> None:
         """Count every step of an optimizer automatically. Afterward, `step` only reports its arguments.
@@ -598,97 +614,6 @@ class Session:
             raise SessionFailedError("data can only be split in the process that has joined, until the session closes")
         return AssignedBatchSampler(spec, batch_size, self._servers.primary_connection, self._servers.primary)
 
-    # --- All-reduce -----------------------------------------------------------------------------------------
-
-    def all_reduce(
-        self, tensor: Tensor, label: str | None = None, *, timeout_s: float = 60.0, at_least: int = 1
-    ) -> Tensor:
-        """Average a tensor over all workers of the run, independently of the rounds and the model.
-
-        The call blocks until all workers have called or left, or until the timeout. All callers receive the same dense,
-        unquantized values, also after a reconnection. A worker that calls too late receives the mean of the others if
-        at least half of the workers are in it. If the server is restarted, the waiting workers repeat the all-reduce
-        among themselves, so their result can differ from one that the old server had already delivered to others. A
-        worker with several ranks contributes the mean over its ranks.
-
-        Args:
-            tensor: A floating-point tensor of any shape on any device, which is not modified. float64 is averaged in
-                float64, and all other dtypes in float32.
-            label: Calls with the same label are averaged together, and each label can be used once per run. Without
-                labels, calls are matched by their order on each worker. Use labels if workers may join later.
-            timeout_s: Seconds to wait for the other workers. If workers pass different values, the majority decides.
-            at_least: Minimum number of workers that the mean must include.
-
-        Returns:
-            A new tensor with the shape, dtype and device of `tensor`.
-
-        Raises:
-            ConfigError: If the tensor is not floating-point, or an argument is out of range.
-            NonFiniteError: If the tensor or the mean contains NaN or infinity.
-            RejectedError: If fewer than `at_least` workers called in time, the label was used before, or the server
-                has too little memory.
-            ProtocolError: If the tensors of the other workers have a different size.
-            ConnectError: If a proxy cuts every stream before the tensor has passed, also after the timeout.
-            LoscarError: If the session has failed or was closed.
-
-        Example:
-            >>> session.all_reduce(torch.tensor([0.5, 2.0]), label="validation 1")
-            tensor([0.5000, 2.0000])
-        """
-        device = tensor.device
-        if self._ranks is not None:
-            self._call("all_reduce", lambda: None)  # Detect a rank that makes another call before the sum would hang.
-            tensor = self._ranks.mean_on_host(tensor)
-        return self._call("all_reduce", lambda: self._all_reduce(tensor, label, timeout_s, at_least)).to(device)
-
-    def _all_reduce(self, tensor: Tensor, label: str | None, timeout_s: float, at_least: int) -> Tensor:
-        if not self._is_open:
-            raise SessionFailedError("all_reduce() after the session was closed, or in a forked process")
-        if label is None:  # Count the call even if it fails, because the other workers count theirs.
-            self._num_unlabeled_all_reduces += 1
-            label = f"#{self._num_unlabeled_all_reduces}"
-        if not tensor.is_floating_point():
-            raise ConfigError(f"all_reduce() needs a floating-point tensor, got {tensor.dtype}; cast it first")
-        if not 0 < timeout_s < math.inf or not 1 <= at_least < 1 << 31:
-            raise ConfigError(f"all_reduce() with timeout_s={timeout_s} and at_least={at_least}: out of range")
-        wire_dtype = torch.float64 if tensor.dtype == torch.float64 else torch.float32
-        values = tensor.detach().to(device="cpu", dtype=wire_dtype, copy=True).reshape(-1).numpy()
-        if values.size == 0:
-            return tensor.detach().clone()
-        if not np.isfinite(values).all():
-            raise NonFiniteError("all_reduce() of a tensor with NaN or infinity")
-        self._num_all_reduces += 1
-        request = AllReduceChunk(self._num_all_reduces, label, values.size, values.dtype.name, timeout_s, at_least)
-        try:
-            request.validate()
-        except MalformedMessageError as error:
-            raise ConfigError(str(error)) from None
-        call = AllReduce(request, values)
-        mean = self._run_all_reduce(call)
-        if call.num_others_if_late:
-            num_others = call.num_others_if_late
-            log.warning("all-reduce %r: this worker called too late; using the mean of %d others", label, num_others)
-        return torch.from_numpy(mean).reshape(tensor.shape).to(tensor.dtype)
-
-    def _run_all_reduce(self, call: AllReduce, max_wait_s: float = math.inf) -> NDArray[Any]:
-        """Start an all-reduce and wait for its result. Raise an error if the session or `max_wait_s` ends first."""
-        servers = self._servers
-        connection = servers.primary_connection
-        connection.call_soon(lambda: connection.start_all_reduce(call))
-        started_s = time.perf_counter()
-        try:
-            while not wait({call.future}, ALL_REDUCE_POLL_S).done:
-                if self._interrupted:
-                    raise InterruptedRunError("interrupted while waiting for an all-reduce")
-                servers.primary.mailbox.raise_if_failed()
-                if self.closed:
-                    raise SessionFailedError("the session was closed during an all-reduce")
-                if connection.ended or time.perf_counter() - started_s > max_wait_s:
-                    raise ServerLostError("the run has finished, and no server is left for the all-reduce")
-            return call.future.result()
-        finally:
-            servers.stats.record_wait(time.perf_counter() - started_s)
-
     # --- Evaluating and saving ------------------------------------------------------------------------------
 
     @contextlib.contextmanager
@@ -758,7 +683,7 @@ class Session:
 
         def save() -> None:  # It returns nothing, because its result would be broadcast to the other ranks.
             self._require_local_model()
-            state.update(self._servers.state_dict(), all_reduces=self._num_unlabeled_all_reduces)
+            state.update(self._servers.state_dict())
 
         self._call("state_dict", save)
         return state
@@ -766,7 +691,6 @@ class Session:
     def _load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         try:
             self._servers.load_state_dict(state_dict)
-            self._num_unlabeled_all_reduces = state_dict["all_reduces"]
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise ConfigError(f"state_dict must be a result of Session.state_dict in this version: {error!r}") from None
 
@@ -946,20 +870,13 @@ class Session:
             self._flat_model.unflatten()
 
     def _check_final_model(self) -> None:
-        """Warn if the script's own changes to its tensors have left the workers with different models."""
-
-        def average(values: Floats) -> Floats:
-            self._num_all_reduces += 1
-            label = f"final weights of {self.status.end_marker}"
-            request = AllReduceChunk(self._num_all_reduces, label, values.size, "float32", FINAL_COMPARISON_TIMEOUT_S)
-            return self._run_all_reduce(AllReduce(request, values), max_wait_s=2 * FINAL_COMPARISON_TIMEOUT_S)
-
+        """Compare the frozen tensors, and let the last heartbeat report how the loop has masked the final model."""
         if not self._is_open or self.internals.servers is None:
             return
         self._flat_model.frozen_check.finish_comparison()
         final = self._servers.final_model()
-        if final is not None:
-            self._final_weights_check.warn_if_workers_differ(final[0], average)
+        if final is not None and (fingerprint := self._final_weights_check.fingerprint_mask(final[0])):
+            self._servers.stats.final_mask_fingerprint = fingerprint
 
     def _close_after(self, error: BaseException | None) -> None:
         """Close the session, and report `error` to the server as the reason unless it is None or Ctrl+C."""

@@ -189,9 +189,8 @@ def describe_departure(departure: DepartureStatus, when: str = "") -> str:
 
 
 def format_notes(status: RunStatus) -> list[str]:
-    """Return lines about warnings, pending all-reduces, absent workers and rejected calls."""
+    """Return lines about warnings, absent workers and rejected calls."""
     lines = [f"warning: {text}" for text in status.warnings]
-    lines += [f"all-reduce {r.label}: {r.offered} tensors, waiting for {r.missing} more" for r in status.all_reduces]
     present = {member.name for member in status.members}
     last_departures = {departure.name: departure for departure in status.departures if departure.name not in present}
     lines += [describe_departure(last, f" {format_duration(last.ago_s)} ago") for last in last_departures.values()]

@@ -1,7 +1,7 @@
 """The CPU time that simulated workers and servers spend on the values that they average.
 
 Each process handles its messages one after the other on one core. That core is assumed to be free for this work, so
-the time delays rounds but not optimizer steps. Transfers of the whole model and all-reduces cost no CPU time.
+the time delays rounds but not optimizer steps. Transfers of the whole model cost no CPU time.
 """
 
 from __future__ import annotations

@@ -30,7 +30,6 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.allreduce import SimulatedAllReduce
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.events import EventQueue
@@ -87,7 +86,6 @@ class Simulation:
             self._on_delivery,
             self._on_error,
         )
-        self._all_reduce = SimulatedAllReduce(self._events, self._server, self._start_step)
         self._evaluator = Evaluator(plan.task, plan.config.seed)
         self._partitions = split_indices(plan.task.labels(), plan.partition, plan.workers, plan.config.seed)
         self._method = load_method(plan.config.method)
@@ -134,7 +132,8 @@ class Simulation:
         model = plan.task.make_model(plan.config.seed)
         if plan.devices is not None:
             model = model.to(choose_device(plan.devices[index]))
-        flat_model = FlatModel(model, sizes=plan.sizes)
+        trainer = Trainer(plan.task, model, self._method, self._make_batches(index, incarnation))
+        flat_model = FlatModel(model, sizes=plan.sizes)  # After the trainer, whose optimizer may add buffers.
         engine = WorkerStateMachine(
             f"w{index}",
             f"{index}-{incarnation}".encode().ljust(16, b"."),
@@ -153,7 +152,6 @@ class Simulation:
             call_later=self._events.call_later,
             hooks=SessionHooks(on_round=partial(self._record_round, index)),
         )
-        trainer = Trainer(plan.task, model, self._method, self._make_batches(index, incarnation))
         session.stats.samples_per_step = trainer.batches.batch_size
         model.train()
         if predecessor is None:
@@ -195,7 +193,6 @@ class Simulation:
         for effect in effects:
             if isinstance(effect, fx.RunStarted):
                 self._result.started_s = self._events.now - effect.elapsed_s
-        self._all_reduce.poll()  # An all-reduce may have been waiting for a worker that just left.
 
     def _on_delivery(self, worker: SimulatedWorker) -> None:
         """Let a worker that is joining or blocked continue, if the message that it just received allows that."""
@@ -221,9 +218,6 @@ class Simulation:
 
     # --- Training -------------------------------------------------------------------------------------------
 
-    def _start_step(self, worker: SimulatedWorker) -> None:
-        self._events.call_later(worker.step_s, partial(self._end_step, worker))
-
     def _end_step(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
@@ -239,14 +233,13 @@ class Simulation:
         worker.waiting_since_s = None
         if session.finished:
             return
-        if session.advance_until_trainable():
-            mixvr = worker.trainer.mixvr
-            vector = None if mixvr is None else mixvr.prepare_sync(session.status)
-            if vector is None:
-                self._start_step(worker)
-            else:
-                self._all_reduce.start(worker, vector)
-        elif not session.finished:
+        mixvr = worker.trainer.mixvr
+        while session.advance_until_trainable():
+            if mixvr is None or not mixvr.prepare_round(session.status):
+                self._events.call_later(worker.step_s, partial(self._end_step, worker))
+                return
+            session.request_round()
+        if not session.finished:
             worker.waiting_since_s = self._events.now
 
     # --- Churn ----------------------------------------------------------------------------------------------

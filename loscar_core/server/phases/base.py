@@ -108,6 +108,7 @@ class ServerState:
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
+        self.final_masks: dict[int, str] = {}  # The first worker that reported each fingerprint.
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
         self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
         self.now = now

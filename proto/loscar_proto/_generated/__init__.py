@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "f043cc0e096e3f5becb14a4073191cdc24456c8288b9ab7abd4adcb0775a7aab"
+SHA256 = "b0645a1e409d43f02344170cfbf3aaf2755714aca46b13d5a68b933339d10de2"

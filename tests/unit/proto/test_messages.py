@@ -72,7 +72,7 @@ UINT32_FIELDS = {
     "local_steps",
     "overlap_steps",
 }
-UINT32_FIELDS |= {"num_edits", "pending_workers", "pause_ms", "at_least", "num_workers"}
+UINT32_FIELDS |= {"num_edits", "pending_workers", "pause_ms"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
@@ -190,10 +190,6 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"elapsed_s": TIMES | st.just(-1.0)}
     if cls in (m.StopRun, m.Leave, m.Goodbye):
         special = {"reason" if cls is m.StopRun else "detail": LINES}
-    if cls is m.AllReduceChunk:
-        special = {"timeout_s": TIMES}
-    if cls is m.AllReduceResult:
-        special = {"error": LINES}
     if cls is m.LogMessage:
         special = {"text": LINES}
     if cls is m.Hello:

@@ -23,6 +23,7 @@ from loscar._runner.trainer import Trainer
 from loscar._shared_paths import claim_file
 from loscar._torch.indexing import GPU_DEVICE_TYPES
 from loscar.network_options import NetworkOptions
+from loscar.optim.mixvr import add_state_buffers
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar.tasks import Task, load_task
@@ -31,6 +32,7 @@ from loscar_core.errors import (
     ConfigError,
     ConnectError,
     InterruptedRunError,
+    MissingStateError,
     RunFinishedError,
     RunMismatchError,
     ServerLostError,
@@ -297,7 +299,7 @@ def _join(
                     is_first_round = False
                 append_to_series(options.rounds_log, json.dumps(asdict(record)) + "\n", "merged_s")
 
-    with internal_join_options(seen_end_marker=end_marker):
+    def join_run() -> Session:
         return join(
             options.servers,
             model,
@@ -310,6 +312,14 @@ def _join(
             tune_allocator=True,
             process_group=None,  # tasks do not average gradients over processes
         )
+
+    if saved is not None and saved.get("has_state_buffers"):
+        add_state_buffers(model)
+    with internal_join_options(seen_end_marker=end_marker):
+        with contextlib.suppress(MissingStateError):  # Only the server knows whether the run's method is MixVR.
+            return join_run()
+        add_state_buffers(model)
+        return join_run()
 
 
 def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> BatchIterator:
@@ -352,12 +362,12 @@ def _train(
 ) -> None:
     model.train()
     while not session.finished and not shutdown.requested:
-        if trainer.mixvr is not None:
-            trainer.mixvr.synchronize(session)
-        started = time.perf_counter()
-        loss = trainer.step()
-        timer.finish_step(started)
         try:
+            if trainer.mixvr is not None and not trainer.mixvr.synchronize(session):
+                break
+            started = time.perf_counter()
+            loss = trainer.step()
+            timer.finish_step(started)
             session.step(loss=loss)
         except ServerLostError:
             checkpointer.save()  # A restarted worker can resume once the server is back.

@@ -30,13 +30,14 @@ class Trainer:
         self.batches = batches
         self.mixvr: MixVR | None = None
         if isinstance(method, MixVr):
-            self.mixvr = MixVR(model, lr=task.lr, method=method, minibatch=self._next_loss_closure)
+            self.mixvr = MixVR(model, lr=task.lr, minibatch=self._next_loss_closure)
         self.optimizer: torch.optim.Optimizer = self.mixvr or task.make_optimizer(model)
 
     def step(self) -> Tensor:
         """Take one step and return its loss, without waiting for a GPU."""
         if self.mixvr is not None:
-            return self.mixvr.take_step(self._next_loss_closure())
+            loss: Tensor = self.mixvr.step(self._next_loss_closure())
+            return loss
         loss = self._next_loss_closure()()
         loss.backward()  # type: ignore[no-untyped-call]
         self.optimizer.step()

@@ -22,7 +22,6 @@ from typing import Any, TypeVar
 
 import grpc
 
-from loscar._sync.allreduce import AllReduce
 from loscar._sync.data_assignments import DataCursorTable
 from loscar._sync.event_loop import get_shared_loop, register_server_address
 from loscar._sync.retry_policy import RetryPolicy
@@ -40,7 +39,6 @@ from loscar_core.errors import (
     SupersededError,
     VersionMismatchError,
 )
-from loscar_core.protocol.allreduce import AllReduceResult
 from loscar_core.protocol.messages import (
     RECONNECT_REASONS,
     CatchUp,
@@ -147,7 +145,6 @@ class Connection:
         self._monitor = StreamMonitor(engine)
         self._snapshot_chunks: deque[SnapshotChunk] = deque()  # The rest of a model upload.
         self._leaving = asyncio.Event()
-        self._all_reduce: AllReduce | None = None
         self._run_ended = False
         self._task: concurrent.futures.Future[None] | None = None
 
@@ -242,24 +239,6 @@ class Connection:
             heartbeat = self.engine.make_heartbeat(time.perf_counter_ns(), report)
             data = self.data_cursors.make_report(heartbeat.timestamp_ns)
             self._send(replace(heartbeat, data=data, micro_batches=self.data_cursors.report_micro_batches()))
-
-    def start_all_reduce(self, call: AllReduce) -> None:
-        """Start an all-reduce, replacing any unfinished one. It is resent on reconnection until it has a reply."""
-        self._all_reduce = call
-        self._send_all_reduce_chunk()
-
-    def _send_all_reduce_chunk(self) -> None:
-        """Queue the all-reduce's next chunk if the stream is idle, so that a large tensor does not delay rounds."""
-        if self._all_reduce is not None and self.connected and self.queued_bytes == 0:
-            chunk = self._all_reduce.next_chunk(LARGE_MESSAGE_BYTES)
-            if chunk is not None:
-                self._send(chunk)
-
-    def _on_all_reduce_result(self, result: AllReduceResult) -> None:
-        if self._all_reduce is not None:
-            self._all_reduce.on_result(result)
-            if self._all_reduce.future.done():
-                self._all_reduce = None
 
     def leave(self, reason: LeaveReason, detail: str = "") -> None:
         """Notify the server that the worker is leaving, and make `run` return."""
@@ -510,14 +489,10 @@ class Connection:
         if encoded is None:
             return False
         for message in await self._call_or_leave(call, decode_server_messages, encoded):
-            if isinstance(message, AllReduceResult):
-                self._on_all_reduce_result(message)
-                continue
             await self._read_own_parameters_for(message)
             effects = await self._call_or_leave(call, self.engine.on_message, message)
             if isinstance(message, Welcome) and not self.connected:  # A recovery sends a second welcome.
                 self._on_accepted()
-                self._send_all_reduce_chunk()
             if self._apply_effects(effects):
                 return True
         return False
@@ -600,7 +575,6 @@ class Connection:
 
         def on_drained() -> None:
             self._send_snapshot_chunk(outbox)
-            self._send_all_reduce_chunk()
 
         try:
             await outbox.write_all(call.write, lambda _: None, on_drained)

@@ -133,12 +133,6 @@ class RankBroadcast:
         """Make the current call broadcast the model, although the versions of its storages may be unchanged."""
         self._broadcast_version = []
 
-    def mean_on_host(self, tensor: Tensor) -> Tensor:
-        """Return the mean of a tensor over the ranks, in host memory."""
-        total = tensor.detach().cpu().to(torch.float64, copy=True)  # Some devices do not support float64.
-        dist.all_reduce(total, group=self._cpu_group)
-        return (total / len(self._ranks)).to(tensor.dtype)
-
     def average(self, tensors: Iterable[Tensor]) -> None:
         """Replace each tensor in place by its mean over the ranks."""
         for tensor in tensors:

@@ -180,6 +180,7 @@ class ModelSync:
         self.schedule = make_sync_schedule(
             overrides, config.local_steps, config.sync_interval_s, config.overlap_steps, self.stats.clock()
         )
+        self.schedule.is_explicit = self.communicator.method.syncs_explicitly
         if self.schedule.is_automatic:
             self.communicator.enable_prefetch(overrides.sync_interval_s)
 
@@ -403,10 +404,9 @@ def project_local_progress_after_catch_up(flat_model: FlatModel, catch_up: Prepa
 
 def check_sync_overrides(method: Method, overrides: SyncScheduleOverrides) -> None:
     """Raise ConfigError if the worker's own `local_steps` or `overlap_steps` differs from what `method` requires."""
-    required = method.required_config()
     for name, value in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
-        if value is not None and name in required and value != required[name]:
-            raise ConfigError(f"{name} must be {required[name]} for method {method.name}, got {value}")
+        if value is not None and value != method.fixed.get(name, value):
+            raise ConfigError(f"method {method.name} determines {name}: leave out {name}={value}")
 
 
 def make_sync_schedule(

@@ -2,7 +2,7 @@
 
 A run usually has one server. A model can also be split into shards, each of which is an ordinary server for a range of
 the parameters, with its own rounds, `ModelSync` and `Connection`. Only this module relates them to each other. Shard 0
-is the *primary*: it assigns the worker's slot, splits the data, runs all-reduces, and decides when the run ends.
+is the *primary*: it assigns the worker's slot, splits the data, and decides when the run ends.
 """
 
 from __future__ import annotations
@@ -128,6 +128,7 @@ class ServerGroup:
             finished=self.finished,
             steps=stats.steps,
             round=self.primary.round,
+            open_round=self.primary.schedule.open_round,
             position=engine_status.position,
             progress=stats.progress,
             loss=stats.losses.mean,
@@ -246,6 +247,12 @@ class ServerGroup:
         if has_reached_limit and not self.stop_requested:
             communicator.stop_run(f"the run has reached {run_steps} steps")
         self.stop_requested = has_reached_limit  # A rollback withdraws the request.
+
+    def request_round(self) -> None:
+        """Make `advance` contribute to the open rounds, and return WAIT until the next ones have opened."""
+        for sync in self.model_syncs:
+            sync.schedule.is_round_requested = True
+            sync.copier.discard_buffers()  # The loop may have changed the buffers since a merge saved them.
 
     def advance(self) -> tuple[TrainingAction, MailboxVersions]:
         """Merge received updates and copy out parameters for open rounds, as far as is due before the next step.
@@ -418,7 +425,8 @@ def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus) 
     if shard.index == 0:
         return stats.make_report(status)
     # No other server may learn that the worker is done, or it could end its part of the run too early.
-    return replace(stats.make_report(status, collect_losses=False), done=False, batch_fingerprint=0)
+    report = stats.make_report(status, collect_losses=False)
+    return replace(report, done=False, batch_fingerprint=0, final_mask_fingerprint=0)
 
 
 def check_shard_configs_match(primary: RunConfig | None, other: RunConfig | None) -> None:

@@ -111,6 +111,8 @@ class SessionStatus:
         finished: Whether the run has ended and the model holds its final values.
         steps: Number of optimizer steps that this worker has taken, including those before it was resumed.
         round: Number of the last round that was merged into the model, or 0 before the first merge.
+        open_round: Number of the latest round that was open while the model had merged all earlier ones. It is kept
+            only if the local or overlap steps are fixed.
         position: Server term and round number of the last global update received. It may not be merged yet.
         progress: Completed fraction of the run, from 0 to 1, or None if the run has no set end.
         loss: Mean of the losses that were reported between two recent heartbeats, or None before the first of them.
@@ -148,6 +150,7 @@ class SessionStatus:
     finished: bool
     steps: int
     round: int
+    open_round: int
     position: Position
     progress: float | None
     loss: float | None

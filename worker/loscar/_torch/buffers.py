@@ -27,6 +27,7 @@ from loscar_core.compression.integer_encoding import (
     split_integers_into_floats,
 )
 from loscar_core.errors import ConfigError
+from loscar_core.methods.mixvr import STATE_BUFFERS
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import TensorSpec, tensor_offsets
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -176,7 +177,7 @@ def classify_tensors(
 
     Running statistics of normalization layers and `extra_buffers` are always synchronized, and come first. Other
     tensors are synchronized while a size budget lasts. They follow in ascending size, so that a change to a small
-    tensor does not cause large ones to be sent. The order is the same on all workers.
+    tensor does not cause large ones to be sent. MixVR's state comes last. The order is the same on all workers.
 
     Args:
         extra_buffers: Names of further tensors that training changes.
@@ -192,6 +193,7 @@ def classify_tensors(
     """
     num_trainable = sum(p.numel() for p in module.parameters() if p.requires_grad)
     always_synced: list[TensorRef] = []
+    optimizer_state: list[TensorRef] = []
     non_persistent: list[TensorRef] = []
     state: list[tuple[TensorRef, Tensor]] = []
     frozen: list[tuple[TensorRef, Tensor]] = []
@@ -203,6 +205,8 @@ def classify_tensors(
             require_plain_tensor(name, tensor)
             extra_buffers = extra_buffers - {name}
             always_synced.append(ref)
+        elif key in STATE_BUFFERS:
+            optimizer_state.append(ref)
         elif key in owner._non_persistent_buffers_set:
             non_persistent.append(ref)
         else:
@@ -210,7 +214,7 @@ def classify_tensors(
     if extra_buffers:
         raise ConfigError(f"the model has no buffer {min(extra_buffers)!r} to average")
     if not sync_frozen:
-        return always_synced, [], []
+        return always_synced + optimizer_state, [], []
     compared = list(frozen)
     synced = []
     for group, budget in ((state, max(sizes.memory.synced_buffer_budget, num_trainable)), (frozen, num_trainable)):
@@ -223,7 +227,7 @@ def classify_tensors(
             elif group is state:
                 compared.append((ref, tensor))
     synced.sort(key=lambda ref: ref.spec.size)
-    return always_synced + synced, [ref for ref, _ in compared], non_persistent
+    return always_synced + synced + optimizer_state, [ref for ref, _ in compared], non_persistent
 
 
 def require_plain_tensor(name: str, tensor: Tensor) -> None:

@@ -2,7 +2,7 @@
 
 A loop that edits its weights after each step also edits the final model. That is harmless for a constraint that all
 workers share. With a mask that each worker derives from its own gradients, as in AdaLoRA, the workers erase each
-other's training and end with different models. Only a comparison between the workers can tell the two apart.
+other's training and end with different models. Only the server can tell the two apart, by comparing their masks.
 
 A script may load other weights after its training. A parameter is therefore compared only if the loop has edited it,
 and it equals the final model apart from its zeros.
@@ -10,9 +10,8 @@ and it equals the final model apart from its zeros.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
 from contextlib import suppress
+from zlib import crc32
 
 import numpy as np
 from torch.optim import Optimizer
@@ -20,11 +19,9 @@ from torch.optim import Optimizer
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.patches import Patches
-from loscar_core.errors import LoscarError, ModelChangedError
+from loscar_core.errors import ModelChangedError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import tensor_offsets
-
-log = logging.getLogger("loscar.worker")
 
 SAMPLES_PER_PARAMETER = 128
 EDIT_CHECK_INTERVAL = 16
@@ -35,7 +32,7 @@ FINAL_WEIGHTS_TOLERANCE = 1e-2
 
 
 class FinalWeightsCheck:
-    """Samples the parameters between two steps without waiting for a GPU, and compares the edited ones at the end."""
+    """Samples the parameters between two steps without waiting for a GPU, to find the loop's mask at the end."""
 
     def __init__(self, flat_model: FlatModel) -> None:
         self._model = flat_model
@@ -68,34 +65,26 @@ class FinalWeightsCheck:
                 self._observation = self._after_step, self._model.gather(self._selection)
             self._after_step = None
 
-    def warn_if_workers_differ(self, final: Floats, average: Callable[[Floats], Floats]) -> None:
-        """Warn once if the loop has masked the final model in another way than the loops of the other workers.
+    def fingerprint_mask(self, final: Floats) -> int:
+        """Return a hash of the weights that the loop has zeroed in the final model, or 0 if it has zeroed none.
 
         Args:
             final: The parameters of the final global model; float32 of shape (num_parameters,).
-            average: Returns the mean of a vector over the workers. It is called only if the loop has masked the model.
         """
-        observation, self._observation = self._observation, None
-        if observation is None:
-            return
-        after_step, before_step = (copy.values() for copy in observation)
+        if self._observation is None:
+            return 0
+        after_step, before_step = (copy.values() for copy in self._observation)
         is_edited = self._norms(after_step - before_step) > 0
-        if not is_edited.any():
-            return
-        with suppress(LoscarError):  # The script may have cast its model, and the server may have exited.
+        try:
             values = self._model.gather(self._selection).values()
-            tolerance = FINAL_WEIGHTS_TOLERANCE * self._norms(values)
-            change = values - final[self._coordinates]
-            is_masked = is_edited & (self._norms(change * (values != 0)) <= tolerance)
-            if not (is_masked & (self._norms(change) > tolerance)).any():
-                return
-            different = np.flatnonzero(is_masked & (self._norms(values - average(values)) > tolerance))
-            if different.size:
-                log.warning(
-                    "the workers end with different values of %s, because their loops mask it differently after each "
-                    "step, as AdaLoRA does. They also undo each other's training: use the same mask on all workers",
-                    self._model.layout.parameters[different[0]].name,
-                )
+        except ModelChangedError:  # The script has cast its model.
+            return 0
+        tolerance = FINAL_WEIGHTS_TOLERANCE * self._norms(values)
+        change = values - final[self._coordinates]
+        is_masked = (self._norms(change * (values != 0)) <= tolerance) & (self._norms(change) > tolerance)
+        if not (is_edited & is_masked).any():
+            return 0
+        return 1 + crc32(((values == 0) & is_masked[self._owners]).tobytes())
 
     def _norms(self, samples: Floats) -> Floats:
         """Return the Euclidean norm of each parameter's samples."""

@@ -1,33 +1,40 @@
 """The optimizer of Local MixVR (arXiv 2606.01128), a variance-reduced method with double momentum.
 
-The run's rounds average the query point x, which is the model. After each round, `Session.all_reduce` averages the
-weights w and the gradient estimator d. `loscar_core.methods.mixvr` holds the method's settings and merge rule.
+A synchronization takes two blocking rounds, because the estimator d is refreshed at the average of the query points x:
+
+    odd round    refresh d at the current x, then average d
+    even round   take the local steps, then average x and the weights w
+
+x is the model. w and the averaged d are buffers of the model, so a worker that joins late, misses a round or outlives
+the server receives them as it receives x. The number of the open round tells every worker what to do next.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import parameters_to_vector
 
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar.session import Session, SessionStatus
-from loscar_core.errors import ConfigError, InterruptedRunError, RejectedError, ServerLostError
-from loscar_core.methods.mixvr import MixVr
-
-log = logging.getLogger("loscar.worker")
+from loscar_core.errors import ConfigError, MissingStateError
+from loscar_core.methods.mixvr import STATE_BUFFERS, MixVr, has_state_buffers
 
 LossClosure = Callable[[], Tensor]
 """Computes the loss of a fixed batch at the model's current parameters. Every call must use the same batch."""
 
-ALL_REDUCE_TIMEOUT_S = 120.0
-"""Seconds that a synchronization waits for the slowest worker."""
+
+def add_state_buffers(model: nn.Module) -> None:
+    """Give the model the buffers that MixVR averages, unless it has them. They are not part of its `state_dict`."""
+    x = _flatten(p for p in model.parameters() if p.requires_grad)
+    for name, values in zip(STATE_BUFFERS, (x, torch.zeros_like(x), x.new_zeros(())), strict=True):
+        if not hasattr(model, name):
+            model.register_buffer(name, values, persistent=False)
 
 
 class MixVR(torch.optim.Optimizer):
@@ -41,14 +48,14 @@ class MixVR(torch.optim.Optimizer):
         d  ← ∇f(x'; z) + (1 − β) (d − ∇f(x; z))
 
     The paper's schedule has γ = 2 / (t + 2) and β = 1 / t. With the constant schedule, γ and β are the method's options
-    and the step size is η instead of η t. Call `synchronize` before every step.
+    and the step size is η instead of η t. Create the optimizer before `loscar.join`, because it adds buffers to the
+    model, and call `synchronize` before every step.
 
     Args:
         model: The model. Its trainable parameters must be float32 and on one device.
         lr: The learning rate η.
         minibatch: Draws a new batch and returns a closure that computes its scalar loss. Each synchronization calls it
             several times to refresh d.
-        method: The method's options. The first `synchronize` replaces them with those of the run.
 
     Raises:
         ConfigError: If the parameters are not all float32 on one device.
@@ -58,36 +65,39 @@ class MixVR(torch.optim.Optimizer):
         >>> def draw_batch():
         ...     inputs, targets = dataset[torch.randint(len(dataset), (8,))]
         ...     return lambda: loss_fn(model(inputs), targets)
+        >>> optimizer = MixVR(model, lr=0.001, minibatch=draw_batch)
         >>> with loscar.join(address, model) as session:
-        ...     optimizer = MixVR(model, lr=0.001, minibatch=draw_batch)
-        ...     for _ in range(10):
-        ...         optimizer.synchronize(session)
+        ...     while optimizer.synchronize(session) and session.steps < 20:
         ...         session.step(loss=optimizer.step(draw_batch()))
     """
 
-    def __init__(
-        self, model: nn.Module, *, lr: float, minibatch: Callable[[], LossClosure], method: MixVr | None = None
-    ) -> None:
+    def __init__(self, model: nn.Module, *, lr: float, minibatch: Callable[[], LossClosure]) -> None:
         self._parameters = [p for p in model.parameters() if p.requires_grad]
         if {(p.dtype, p.device) for p in self._parameters} != {(torch.float32, self._parameters[0].device)}:
             raise ConfigError("method mixvr: the model's parameters have to be float32, on one device")
-        # `t` is the number of the next step, from 1. `steps_left` counts the steps until the next round.
-        super().__init__(self._parameters, {"lr": lr, "t": 1, "steps_left": 0})
-        self._method = method or MixVr()
+        # `t` is the number of the next step, from 1. `steps_left` counts the steps until the contribution to `round`.
+        super().__init__(self._parameters, {"lr": lr, "t": 1, "round": 0, "steps_left": 0})
+        self._method = MixVr()  # Until the run's options are known.
         self._minibatch = minibatch
-        self._round: int | None = None
         # DDP reduces only the gradients of `backward`, and would wait for them after `autograd.grad`.
         self._no_sync = next(
             (m.no_sync for m in iter_wrapped_modules(model) if isinstance(m, DistributedDataParallel)), nullcontext
         )
         self._average_over_ranks: Callable[[list[Tensor]], None] = lambda _: None
-        for p in self._parameters:  # d estimates the gradient at x_prev.
-            self.state[p] = {"w": p.detach().clone(), "d": torch.zeros_like(p), "x_prev": p.detach().clone()}
+        add_state_buffers(model)
+        self._w, self._shared_d, self._shared_d_round = (model.get_buffer(name) for name in STATE_BUFFERS)
+        # This worker's own d estimates the gradient at x_prev, which keeps it valid when a merge moves x.
+        x = _flatten(self._parameters)
+        self.state[self._parameters[0]] = {"d": torch.zeros_like(x), "x_prev": x}
 
-    # --- training -------------------------------------------------------------------------------------------
+    @property
+    def _estimator(self) -> dict[str, Tensor]:
+        """The flat tensors d and x_prev. As in `torch.optim.LBFGS`, they are the state of the first parameter."""
+        state: dict[str, Tensor] = self.state[self._parameters[0]]
+        return state
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Take one local step and return the loss before the step.
+        """Take one local step and return the detached loss before the step.
 
         Args:
             closure: Returns the scalar loss of one fixed batch. It is called twice and must not call `backward`.
@@ -97,25 +107,73 @@ class MixVR(torch.optim.Optimizer):
         """
         if closure is None:
             raise TypeError("MixVR computes two gradients on the same samples: step(closure) needs the closure")
-        return self.take_step(closure)
-
-    def take_step(self, loss: LossClosure) -> Tensor:
-        """Take one local step on the batch of the closure `loss`, and return the detached loss before the step."""
         self._update_iterates()
-        value = self._update_estimator([loss])
+        loss = self._update_estimator([closure])
         self.param_groups[0]["steps_left"] -= 1
         if self.param_groups[0]["steps_left"] == 0:
-            self._update_iterates()  # The next round averages this x. `synchronize` then updates d.
-        return value
+            self._update_iterates()  # The synchronization's own step, whose estimator is updated after the average.
+        return loss
 
-    @torch.no_grad()
+    def synchronize(self, session: Session) -> bool:
+        """Take part in the rounds that are due. Call this before every step.
+
+        Args:
+            session: The session with which the model joined.
+
+        Returns:
+            Whether to take another step: False if the run has finished or the session was interrupted.
+
+        Raises:
+            ConfigError: If the run's method is not mixvr, or the optimizer was created after joining.
+            LoscarError: If the session fails while waiting.
+        """
+        if not has_state_buffers(session.layout):
+            raise MissingStateError("the model joined without the buffers of MixVR")
+        if session.internals.ranks is not None:
+            self._average_over_ranks = session.internals.ranks.average
+        while not session.finished and self.prepare_round(session.status):
+            if not session.sync():
+                return False
+        return not session.finished
+
+    def prepare_round(self, status: SessionStatus) -> bool:
+        """Begin the work for the open round if it is new, and return whether the contribution to it is complete."""
+        if not isinstance(status.method, MixVr):
+            raise ConfigError(f"the run's method is {status.method.name}, not mixvr")
+        self._method = status.method
+        group = self.param_groups[0]
+        if status.open_round != group["round"]:
+            self._begin_round(status.open_round)
+        return bool(group["steps_left"] <= 0)
+
+    def _begin_round(self, round_: int) -> None:
+        """Bring the estimator d to the merged model x, and set the step counters for the round."""
+        group, estimator, method = self.param_groups[0], self._estimator, self._method
+        averages_d = round_ % 2 == 1
+        shared_d_round = self._shared_d_round.item()
+        if shared_d_round == 0:  # The run's initial model may differ from the one with which w was created.
+            self._w.copy_(_flatten(self._parameters))
+        # The marker is averaged with d. It is off if a worker contributed without refreshing d, or if none contributed.
+        if not averages_d and math.isclose(shared_d_round, round_ - 1, rel_tol=1e-6):
+            estimator["d"].copy_(self._shared_d)
+            if group["round"] != round_ - 1:  # Otherwise x_prev already is the point at which d was refreshed.
+                estimator["x_prev"] = _flatten(self._parameters)
+        else:
+            self._update_estimator([self._minibatch() for _ in range(method.averaging_batches)])
+        if averages_d:
+            self._shared_d.copy_(estimator["d"])
+            self._shared_d_round.fill_(round_)
+        group["round"] = round_
+        group["steps_left"] = 0 if averages_d else method.local_steps
+        # Each synchronization advances t by the local steps plus one, even if this worker missed some steps.
+        group["t"] = 1 + (round_ - 1) // 2 * (method.local_steps + 1)
+
     def _update_iterates(self) -> None:
         """Update the weights w and the model x by w ← w − η t d and x ← γ w + (1 − γ) x, and increment the step t."""
         group = self.param_groups[0]
         factor, gamma, _ = self._method.step_coefficients(group["t"])
-        for x, state in self._parameter_states():
-            state["w"].sub_(state["d"], alpha=group["lr"] * factor)
-            x.lerp_(state["w"], gamma)
+        self._w.sub_(self._estimator["d"], alpha=group["lr"] * factor)
+        self._load_parameters(_flatten(self._parameters).lerp_(self._w, gamma))
         group["t"] += 1
 
     def _update_estimator(self, losses: list[LossClosure]) -> Tensor:
@@ -123,102 +181,36 @@ class MixVR(torch.optim.Optimizer):
 
         This applies d ← ∇f(x) + (1 − β)(d − ∇f(x_prev)) and x_prev ← x, and returns the mean loss at the old x_prev.
         """
-        beta = self._method.step_coefficients(self.param_groups[0]["t"])[2]
-        current = [x.detach().clone() for x in self._parameters]
-        self._set_parameters([state["x_prev"] for _, state in self._parameter_states()])
-        value, old = self._gradients(losses)
-        self._set_parameters(current)
-        _, new = self._gradients(losses)
-        with torch.no_grad():
-            for (x, state), new_gradient, old_gradient in zip(self._parameter_states(), new, old, strict=True):
-                state["d"].sub_(old_gradient).mul_(1.0 - beta).add_(new_gradient)
-                state["x_prev"].copy_(x)
-        return value
+        estimator = self._estimator
+        _, _, beta = self._method.step_coefficients(self.param_groups[0]["t"])
+        x = _flatten(self._parameters)
+        loss, old_gradient = self._gradient_at(estimator["x_prev"], losses)
+        _, new_gradient = self._gradient_at(x, losses)
+        estimator["d"].sub_(old_gradient).mul_(1.0 - beta).add_(new_gradient)
+        estimator["x_prev"] = x
+        return loss
 
-    def _gradients(self, losses: list[LossClosure]) -> tuple[Tensor, list[Tensor]]:
-        """Return the mean loss over `losses`, and the mean gradients over `losses` and over the worker's ranks."""
-        mean = torch.zeros((), dtype=torch.float32)
-        total = [torch.zeros_like(p) for p in self._parameters]
+    def _gradient_at(self, point: Tensor, losses: list[LossClosure]) -> tuple[Tensor, Tensor]:
+        """Load `point` into the model. Return the mean of `losses`, and its flat gradient averaged over the ranks."""
+        self._load_parameters(point)
+        mean = point.new_zeros(())
+        gradient = torch.zeros_like(point)
         for loss in losses:
             with torch.enable_grad(), self._no_sync():
                 value = loss()
-                gradients = torch.autograd.grad(value, self._parameters, allow_unused=True)
+                gradients = torch.autograd.grad(value, self._parameters, materialize_grads=True)
             mean = mean + value.detach() / len(losses)
-            for accumulated, gradient in zip(total, gradients, strict=True):
-                if gradient is not None:
-                    accumulated.add_(gradient, alpha=1.0 / len(losses))
-        self._average_over_ranks(total)
-        return mean, total
+            gradient.add_(_flatten(gradients), alpha=1.0 / len(losses))
+        self._average_over_ranks([gradient])
+        return mean, gradient
 
     @torch.no_grad()
-    def _set_parameters(self, values: list[Tensor]) -> None:
-        for x, value in zip(self._parameters, values, strict=True):
-            x.copy_(value)
+    def _load_parameters(self, vector: Tensor) -> None:
+        sizes = [p.numel() for p in self._parameters]
+        for parameter, values in zip(self._parameters, vector.split(sizes), strict=True):
+            parameter.copy_(values.view_as(parameter))
 
-    def _parameter_states(self) -> list[tuple[Tensor, dict[str, Tensor]]]:
-        return [(p, self.state[p]) for p in self._parameters]
 
-    # --- synchronization ------------------------------------------------------------------------------------
-
-    def synchronize(self, session: Session) -> None:
-        """Average the weights w and the gradient estimate d over the workers, at the start and after each round.
-
-        Call this before every step. A worker that misses an all-reduce keeps its own w and d until the next round.
-
-        Args:
-            session: The session with which the model joined.
-
-        Raises:
-            ConfigError: If the run's method is not mixvr.
-            NonFiniteError: If w or d is not finite.
-        """
-        if session.internals.ranks is not None:
-            self._average_over_ranks = session.internals.ranks.average
-        vector = self.prepare_sync(session.status)
-        if vector is None:
-            return
-        try:
-            self.load_average(session.all_reduce(vector, f"mixvr {session.round}", timeout_s=ALL_REDUCE_TIMEOUT_S))
-        except RejectedError as error:
-            log.warning("%s continues with its local gradient estimate: %s", session.name, error)
-        except (InterruptedRunError, ServerLostError) as error:  # The next `session.step` raises this error.
-            log.debug("%s: %s", session.name, error)
-
-    def prepare_sync(self, status: SessionStatus) -> Tensor | None:
-        """After a new round, update the gradient estimate d and return the vector to average. Otherwise return None.
-
-        The vector is the weights w followed by d: float32 of shape (2 * num_parameters,).
-        """
-        if status.round == self._round:
-            return None
-        is_first_sync = self._round is None
-        self._round = status.round
-        group = self.param_groups[0]
-        if is_first_sync:
-            if not isinstance(status.method, MixVr):
-                raise ConfigError(f"the run's method is {status.method.name}, not mixvr")
-            self._method = status.method
-        if is_first_sync and group["t"] == 1:  # not resumed from a saved state
-            for x, state in self._parameter_states():
-                state["w"].copy_(x.detach())
-                state["x_prev"].copy_(x.detach())
-        if not is_first_sync or group["t"] == 1:
-            self._update_estimator([self._minibatch() for _ in range(self._method.averaging_batches)])
-        # Each round advances t by the local steps plus one, even if this worker missed some steps.
-        rounds = status.position.round if is_first_sync else status.round
-        group["t"] = max(group["t"], 1 + rounds * (self._method.local_steps + 1))
-        group["steps_left"] = self._method.local_steps
-        if is_first_sync and not status.joined_at_start:
-            return None
-        return parameters_to_vector(self._averaged_tensors())
-
-    @torch.no_grad()
-    def load_average(self, mean: Tensor) -> None:
-        """Replace the weights w and the gradient estimate d with `mean`, the workers' average of both."""
-        start = 0
-        for values in self._averaged_tensors():
-            values.copy_(mean[start : start + values.numel()].view(values.shape))
-            start += values.numel()
-
-    def _averaged_tensors(self) -> list[Tensor]:
-        return [state[name] for name in ("w", "d") for _, state in self._parameter_states()]
+def _flatten(tensors: Iterable[Tensor]) -> Tensor:
+    """Return the tensors' values as one new vector."""
+    return torch.cat([tensor.detach().to_dense().reshape(-1) for tensor in tensors])
