@@ -122,6 +122,12 @@ def make_optimizer(model: nn.Module, loss: Any) -> MixVR:
     return MixVR(model, lr=0.1, minibatch=lambda: loss)
 
 
+def begin_round(optimizer: MixVR, open_round: int) -> bool:
+    """Let a new worker pass the round before `open_round`, and return whether its next contribution is complete."""
+    assert optimizer.prepare_round(status_at(open_round - 1))
+    return optimizer.prepare_round(status_at(open_round))
+
+
 def test_run_of_another_method_is_rejected() -> None:
     model = nn.Linear(2, 1)
     with pytest.raises(ConfigError, match="the run's method is dppf, not mixvr"):
@@ -133,7 +139,7 @@ def test_new_worker_starts_at_the_step_count_of_the_others(open_round: int, t: i
     """Each synchronization has ⌊(1 − α)K⌋ local steps and one of its own. Odd rounds have no steps."""
     model = nn.Linear(2, 1)
     optimizer = make_optimizer(model, lambda: model.weight.sum())
-    assert optimizer.prepare_round(status_at(open_round)) == (open_round % 2 == 1)
+    assert begin_round(optimizer, open_round) == (open_round % 2 == 1)
     assert optimizer.param_groups[0]["t"] == t
 
 
@@ -144,7 +150,7 @@ def test_averaged_estimator_is_adopted_only_if_all_contributors_refreshed_it(mar
     optimizer = make_optimizer(model, lambda: model.weight.sum())
     model.get_buffer("mixvr_d").fill_(5.0)
     model.get_buffer("mixvr_d_round").fill_(marker)
-    optimizer.prepare_round(status_at(10))
+    begin_round(optimizer, 10)
     assert optimizer.state[model.weight]["d"].item() == expected
 
 
@@ -156,7 +162,7 @@ def test_estimator_follows_weights_that_were_overwritten() -> None:
         return (model.weight**4).sum()
 
     optimizer = make_optimizer(model, loss)
-    optimizer.prepare_round(status_at(6, "mixvr:schedule=fixed"))
+    begin_round(optimizer, 6)
     for _ in range(3):
         with torch.no_grad():
             model.weight.copy_(torch.randn(1, 3))
@@ -196,7 +202,7 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
 def test_optimizer_state_survives_a_state_dict_round_trip() -> None:
     model = nn.Linear(3, 1)
     optimizer = make_optimizer(model, lambda: model.weight.sum())
-    optimizer.prepare_round(status_at(2))
+    begin_round(optimizer, 2)
     for _ in range(3):
         optimizer.step(lambda: (model.weight**2).sum())
     restored = make_optimizer(model, lambda: model.weight.sum())
@@ -224,6 +230,21 @@ def test_loss_with_restarted_workers_is_close_to_the_loss_without() -> None:
     assert no_deaths == 0
     assert deaths >= 3
     assert churn_loss < 1.5 * stable_loss
+
+
+def test_slow_worker_that_joins_late_takes_part_in_the_rounds() -> None:
+    """The other worker completes several rounds during each of its steps, and rounds do not wait for a new worker."""
+    config = run_config("mixvr:budget=4,schedule=fixed", rounds=40, final_round=FinalRound.NONE)
+    simulation = Simulation(SimulationPlan(load_task("digits"), config, 2, (LinkSpec(),) * 2, (0.01, 0.3)))
+    slow = simulation._workers[1]
+
+    def restart() -> None:
+        slow.alive = False
+        simulation._network.disconnect(slow)
+        simulation._events.call_later(0.05, lambda: simulation._replace_worker(slow))
+
+    simulation._events.call_later(1.0, restart)
+    assert simulation.run().workers[1]["contributions"]["included"] >= 20
 
 
 @pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
@@ -268,7 +289,7 @@ class Quadratic:
         return 0.5 * self.model.weight.square().sum()
 
     def train_until(self, open_round: int) -> list[float]:
-        """Train until an even round from `open_round` on has opened, and return x, w and d at its start."""
+        """Train until the even round `open_round` has opened, and return x, w and d at its start."""
         while self.optimizer.synchronize(self.session):
             d = self.optimizer.state[self.model.weight]["d"]
             if self.session.status.open_round >= open_round:
@@ -288,11 +309,12 @@ def test_late_worker_receives_w_and_d(processes: Processes) -> None:
         state = first.train_until(10)
         assert state[:3] != state[3:6], "w equals x, so a worker could guess it"
         late = Quadratic(server.address, "late")
-        with closing(late.session), ThreadPoolExecutor(2) as pool:
+        with closing(late.session), ThreadPoolExecutor(1) as pool:
             assert late.model.get_buffer("mixvr_w").tolist() == state[3:6]
-            assert late.train_until(10) == state
-            states = list(pool.map(lambda worker: worker.train_until(16), (first, late)))
-    assert states[0] == states[1] != state
+            assert late.model.get_buffer("mixvr_d").tolist() == state[6:]
+            late_state = pool.submit(late.train_until, 30)
+            wait_until(lambda: late.session.status.contributions["sent"], "the late worker contributes")
+            assert first.train_until(30) == late_state.result() != state
 
 
 def test_restarted_server_continues_with_the_same_iterates(processes: Processes) -> None:

@@ -76,7 +76,8 @@ class MixVR(torch.optim.Optimizer):
         if {(p.dtype, p.device) for p in self._parameters} != {(torch.float32, self._parameters[0].device)}:
             raise ConfigError("method mixvr: the model's parameters have to be float32, on one device")
         # `t` is the number of the next step, from 1. `steps_left` counts the steps until the contribution to `round`.
-        super().__init__(self._parameters, {"lr": lr, "t": 1, "round": 0, "steps_left": 0})
+        # `d_round` is the last round to which this worker contributed its d.
+        super().__init__(self._parameters, {"lr": lr, "t": 1, "round": 0, "steps_left": 0, "d_round": 0})
         self._method = MixVr()  # Until the run's options are known.
         self._minibatch = minibatch
         # DDP reduces only the gradients of `backward`, and would wait for them after `autograd.grad`.
@@ -142,8 +143,12 @@ class MixVR(torch.optim.Optimizer):
             raise ConfigError(f"the run's method is {status.method.name}, not mixvr")
         self._method = status.method
         group = self.param_groups[0]
-        if status.open_round != group["round"]:
+        if status.open_round == group["round"] + 1 and group["steps_left"] <= 0:
             self._begin_round(status.open_round)
+        elif status.open_round != group["round"]:
+            # Rounds do not wait for a worker that is new or has missed one, until it contributes. If it took its steps
+            # first, a slow worker would always be too late.
+            group.update(round=status.open_round, steps_left=0)
         return bool(group["steps_left"] <= 0)
 
     def _begin_round(self, round_: int) -> None:
@@ -156,13 +161,14 @@ class MixVR(torch.optim.Optimizer):
         # The marker is averaged with d. It is off if a worker contributed without refreshing d, or if none contributed.
         if not averages_d and math.isclose(shared_d_round, round_ - 1, rel_tol=1e-6):
             estimator["d"].copy_(self._shared_d)
-            if group["round"] != round_ - 1:  # Otherwise x_prev already is the point at which d was refreshed.
+            if group["d_round"] != round_ - 1:  # Otherwise x_prev already is the point at which d was refreshed.
                 estimator["x_prev"] = _flatten(self._parameters)
         else:
             self._update_estimator([self._minibatch() for _ in range(method.averaging_batches)])
         if averages_d:
             self._shared_d.copy_(estimator["d"])
             self._shared_d_round.fill_(round_)
+            group["d_round"] = round_
         group["round"] = round_
         group["steps_left"] = 0 if averages_d else method.local_steps
         # Each synchronization advances t by the local steps plus one, even if this worker missed some steps.
