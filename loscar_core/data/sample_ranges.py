@@ -14,7 +14,8 @@ from typing import TypeVar
 
 import numpy as np
 
-from loscar_core.selection.permutation import derive_key, permute
+from loscar_core.errors import MalformedMessageError
+from loscar_core.selection.permutation import MAX_DOMAIN, derive_key, permute
 
 Bound = TypeVar("Bound", int, float)
 
@@ -24,8 +25,8 @@ SampleRange = tuple[int, int]
 UNBOUNDED_RANGE_END = 1 << 62
 """The `stop` of a range that has no end."""
 
-MAX_ASSIGNED_RANGES = 256
-"""Maximum number of ranges in one reply, and of acknowledged ranges that a worker repeats for a restarted server."""
+MAX_REPLY_RANGES = 64
+"""Maximum number of ranges in each list of the server's reply."""
 
 MAX_REPORTED_RANGES = 4096
 """Maximum number of ranges in each list of a worker's report."""
@@ -42,25 +43,34 @@ class DataAssignment:
     """The assignment state of one dataset, used as a worker's report, as the server's reply and in checkpoints.
 
     Attributes:
-        name: Name of the dataset. All workers must agree on its `length` and `is_itemized`.
+        name: Name of the dataset. All workers must agree on its `length`, `seed` and `is_itemized`.
         length: Number of samples, or of items, in one epoch.
-        seed: Seed for shuffling each epoch. The first report determines it, and workers adopt that of the reply.
+        seed: Seed for shuffling each epoch.
         is_itemized: Whether the dataset consists of large items, such as files, that are assigned one at a time.
-        low_watermark: All sample numbers below this one are trained.
-        trained: In a report, the ranges above `low_watermark` that the worker has trained.
-        assigned: In a report, the ranges that the worker still has to train. In a reply, the newly assigned ranges. In
-            a checkpoint, all untrained ranges.
+        trained: Ranges that the sender knows to be trained, by any worker. The list may be incomplete.
+        leased: In a report, the ranges that the worker still has to train. In a reply, the newly leased ranges.
         requested: In a report, the number of additional samples that the worker requests.
+
+    Raises:
+        MalformedMessageError: If the length or the number of ranges is out of bounds.
     """
 
     name: str
     length: int
     seed: int = 0
     is_itemized: bool = False
-    low_watermark: int = 0
     trained: tuple[SampleRange, ...] = ()
-    assigned: tuple[SampleRange, ...] = ()
+    leased: tuple[SampleRange, ...] = ()
     requested: int = 0
+
+    def __post_init__(self) -> None:
+        count = max(len(self.trained), len(self.leased))
+        if not 0 < self.length <= MAX_DOMAIN or count > MAX_REPORTED_RANGES:
+            raise MalformedMessageError(f"dataset {self.name!r}: invalid length {self.length} or {count} ranges")
+
+    def epoch_end(self, number: int) -> int:
+        """Return the first sample number of the epoch after that of sample `number`."""
+        return (number // self.length + 1) * self.length
 
 
 def total_length(ranges: Iterable[SampleRange]) -> int:

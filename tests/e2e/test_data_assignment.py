@@ -15,7 +15,7 @@ import pytest
 from doc_pages import ROOT
 from processes import Process, Processes, status_of, wait_until
 
-from loscar_core.data.sample_ranges import sample_indices, subtract_ranges
+from loscar_core.data.sample_ranges import sample_indices
 from loscar_server.checkpoint import read_checkpoint
 
 pytestmark = pytest.mark.timeout(900)
@@ -34,11 +34,7 @@ def with_library(kind: str) -> Any:
 def recorded_sample_counts(checkpoint: Path) -> Counter[int]:
     """Return how often each sample was trained on, according to the server's checkpoint."""
     [assignment] = read_checkpoint(checkpoint).data
-    known = (
-        n
-        for start, stop in subtract_ranges([(0, assignment.assigned[-1][0])], assignment.assigned)
-        for n in range(start, stop)
-    )
+    known = (n for start, stop in assignment.trained for n in range(start, stop))
     size = LENGTH // assignment.length  # Samples per item.
     indices = (index for n in known for index in sample_indices((n, n + 1), assignment.length, assignment.seed))
     return Counter(index * size + i for index in indices for i in range(size))

@@ -68,7 +68,7 @@ class AssignedBatchSampler:
         cursor = self._cursor
         spec = cursor.spec
         with self._condition:
-            pass_number = cursor.begin_loader_pass(batch_size=self.batch_size)
+            pass_number = cursor.begin_loader_pass(self.batch_size)
         for num_yielded in itertools.count():
             if num_yielded and self._sync.finished:
                 return
@@ -79,7 +79,7 @@ class AssignedBatchSampler:
             ranges = self._next_ranges()
             if not ranges:
                 return
-            yield [index for span in ranges for index in sample_indices(span, spec.length, cursor.seed)]
+            yield [index for span in ranges for index in sample_indices(span, spec.length, spec.seed)]
 
     def iter_items(self) -> Iterator[int]:
         """Yield single indices for one epoch. An item counts as trained when the next one is requested."""

@@ -561,7 +561,7 @@ class Session:
         Args:
             length: Number of samples in the dataset. It must be equal on all workers.
             batch_size: Number of samples per batch on this worker.
-            seed: Seed for the order of the samples, which differs in each epoch. The first worker's seed applies.
+            seed: Seed for the order of the samples, which differs in each epoch. All workers must use the same.
             name: Identifies the dataset if the run uses several.
 
         Returns:
@@ -587,7 +587,7 @@ class Session:
 
         Args:
             length: Number of items. It must be equal on all workers.
-            seed: Seed for the order of the items, which differs in each epoch. The first worker's seed applies.
+            seed: Seed for the order of the items, which differs in each epoch. All workers must use the same.
             name: Identifies the dataset if the run uses several.
 
         Returns:

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "b0645a1e409d43f02344170cfbf3aaf2755714aca46b13d5a68b933339d10de2"
+SHA256 = "1ba12c935cf838c832bb1e0e9856ac615405995bb814863717f828d89a5ea89e"

@@ -432,24 +432,22 @@ class Validation(_message.Message):
     def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
 class DataAssignment(_message.Message):
-    __slots__ = ("name", "length", "seed", "is_itemized", "low_watermark", "trained", "assigned", "requested")
+    __slots__ = ("name", "length", "seed", "is_itemized", "trained", "leased", "requested")
     NAME_FIELD_NUMBER: _ClassVar[int]
     LENGTH_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     IS_ITEMIZED_FIELD_NUMBER: _ClassVar[int]
-    LOW_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     TRAINED_FIELD_NUMBER: _ClassVar[int]
-    ASSIGNED_FIELD_NUMBER: _ClassVar[int]
+    LEASED_FIELD_NUMBER: _ClassVar[int]
     REQUESTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     length: int
     seed: int
     is_itemized: bool
-    low_watermark: int
     trained: _containers.RepeatedScalarFieldContainer[int]
-    assigned: _containers.RepeatedScalarFieldContainer[int]
+    leased: _containers.RepeatedScalarFieldContainer[int]
     requested: int
-    def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., low_watermark: _Optional[int] = ..., trained: _Optional[_Iterable[int]] = ..., assigned: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., trained: _Optional[_Iterable[int]] = ..., leased: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
 
 class MicroBatchLedger(_message.Message):
     __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks")

@@ -19,7 +19,6 @@ from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARA
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
-from loscar_core.selection.permutation import MAX_DOMAIN
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.reflection import (
@@ -214,40 +213,17 @@ def ranges_to_pb(ranges: Sequence[SampleRange]) -> list[int]:
     return [number for numbers in ranges for number in numbers]
 
 
-def ranges_from_pb(numbers: Sequence[int], description: str = "invalid range") -> tuple[SampleRange, ...]:
+def ranges_from_pb(numbers: Sequence[int]) -> tuple[SampleRange, ...]:
     check_at_most(len(numbers), "number of range endpoints", MAX_RANGE_ENDPOINTS)
     pairs = tuple(zip(numbers[::2], numbers[1::2], strict=True))
     for start, stop in pairs:
         if not start < stop <= MAX_COUNTER:
-            raise MalformedMessageError(f"{description} [{start}, {stop})")
+            raise MalformedMessageError(f"invalid range [{start}, {stop})")
     return pairs
 
 
-def assignment_to_pb(assignment: DataAssignment) -> pb.DataAssignment:
-    return pb.DataAssignment(
-        name=assignment.name,
-        length=assignment.length,
-        seed=assignment.seed,
-        is_itemized=assignment.is_itemized,
-        low_watermark=assignment.low_watermark,
-        trained=ranges_to_pb(assignment.trained),
-        assigned=ranges_to_pb(assignment.assigned),
-        requested=assignment.requested,
-    )
-
-
 def assignment_from_pb(message: pb.DataAssignment) -> DataAssignment:
-    read_ranges = partial(ranges_from_pb, description=f"dataset {message.name!r}: invalid sample range")
-    return DataAssignment(
-        sanitize_text(message.name),
-        check_at_most(message.length, "dataset length", MAX_DOMAIN),
-        message.seed,
-        message.is_itemized,
-        check_at_most(message.low_watermark, "low watermark"),
-        read_ranges(message.trained),
-        read_ranges(message.assigned),
-        check_at_most(message.requested, "number of samples"),
-    )
+    return CONVERTER.from_pb(DataAssignment, message)
 
 
 def snapshot_chunk_to_pb(chunk: m.SnapshotChunk) -> pb.SnapshotChunk:
@@ -308,7 +284,6 @@ CONVERTER = DataclassConverter(
         TermHistory: (term_history_to_pb, term_history_from_pb),
         RoundPlan: (plan_to_pb, plan_from_pb),
         RunConfig: (config_to_pb, config_from_pb),
-        DataAssignment: (assignment_to_pb, assignment_from_pb),
         tuple[SampleRange, ...]: (ranges_to_pb, ranges_from_pb),
         SelectionKind: (lambda kind: kind.code, selection_from_pb),
         dict[bytes, InclusionEntry]: (lambda table: inclusion_to_pb(table) if table else None, inclusion_from_pb),
@@ -323,13 +298,13 @@ CONVERTER = DataclassConverter(
         (m.CatchUp, "steps"): partial(check_at_most, description="step count"),
         (m.StopRun, "reason"): sanitize_text,
         "detail": sanitize_text,
+        (DataAssignment, "name"): sanitize_text,
         (ScriptSetting, "name"): sanitize_text,
         (ScriptSetting, "value"): sanitize_text,
         "device": sanitize_text,
         "script": sanitize_text,
         "amount": lambda amount: amount if MIN_WORK_AMOUNT <= amount <= MAX_COUNTER else 0.0,
         "text": sanitize_text,
-        "error": sanitize_text,
         "pause_ms": sync_interval_from_pb,
         (m.Welcome, "elapsed_s"): _check_elapsed,
         (m.OpenRound, "elapsed_s"): _check_elapsed,

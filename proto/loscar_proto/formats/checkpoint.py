@@ -27,7 +27,6 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import (
     CONVERTER,
     assignment_from_pb,
-    assignment_to_pb,
     layout_from_pb,
     layout_to_pb,
     mask_to_bytes,
@@ -153,7 +152,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         layout=layout_to_pb(saved.layout),
         state=CONVERTER.to_pb(saved.replica.snapshot_header(saved.config, saved.elapsed_s, MAX_SAVED_HISTORY_ROUNDS)),
         residual_lost_round=saved.residual_lost_round,
-        data=map(assignment_to_pb, saved.data),
+        data=map(CONVERTER.to_pb, saved.data),
         lost_progress=saved.lost_progress,
         dropped_steps=saved.dropped_steps,
         finish_reason=saved.finish_reason,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import random
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from scripted_server import ScriptedServer, incarnation
@@ -17,10 +17,11 @@ from loscar_core.data.sample_ranges import (
     merge_ranges,
     sample_indices,
     subtract_ranges,
+    total_length,
 )
 from loscar_core.errors import ConfigError, MalformedMessageError
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, LeaveReason
-from loscar_proto.convert.fields import assignment_from_pb, assignment_to_pb
+from loscar_proto.convert.fields import CONVERTER, assignment_from_pb
 
 LEASE_S = 15.0
 
@@ -29,9 +30,9 @@ class FakeWorker:
     """A worker whose data loader prefetches batches."""
 
     def __init__(self, name: str, length: int, batch_size: int, prefetch: int) -> None:
-        self.name, self.prefetch = name.encode(), prefetch
+        self.name, self.batch_size, self.prefetch = name.encode(), batch_size, prefetch
         self.cursor = DataCursor(DataAssignment("data", length), batch_size)
-        self.cursor.begin_loader_pass()
+        self.cursor.begin_loader_pass(self.batch_size)
         self.loaded: list[list[tuple[int, int]]] = []
         self.pending_report: DataAssignment | None = None  # In flight to the server.
         self.pending_reply: DataAssignment | None = None  # In flight to the worker.
@@ -47,7 +48,7 @@ class FakeWorker:
             elif self.loaded:
                 break  # The loaded batches finish this pass.
             else:
-                self.cursor.begin_loader_pass()
+                self.cursor.begin_loader_pass(self.batch_size)
         return True
 
 
@@ -88,7 +89,7 @@ class Simulation:
 
     def cut(self, worker: FakeWorker) -> None:
         worker.pending_report = worker.pending_reply = None
-        worker.cursor.on_reply_lost()
+        worker.cursor.is_refilling = False
         self.dispatcher.on_disconnect(worker.name, self.now)
 
     def die(self, worker: FakeWorker) -> None:
@@ -101,14 +102,12 @@ class Simulation:
         self.dispatcher = DataDispatcher(LEASE_S, saved)
         for worker in self.workers:
             worker.pending_report = worker.pending_reply = None
-            worker.cursor.on_reply_lost()
+            worker.cursor.is_refilling = False
 
     def check(self) -> None:
         """Check that every sample that the dispatcher considers trained was trained."""
         for dataset in self.dispatcher.datasets.values():
-            untrained = dataset.untrained_ranges()
-            assert untrained[-1][1] == UNBOUNDED_RANGE_END
-            for start, stop in subtract_ranges([(0, untrained[-1][0])], untrained):
+            for start, stop in dataset.trained:
                 assert all(self.trained[n] for n in range(start, stop)), "a sample was lost"
 
     def run_steps(self, steps: int, faults: float) -> None:
@@ -139,7 +138,7 @@ def test_random_failures_lose_no_sample(seed: int) -> None:
     for _ in range(30):
         run.run_steps(50, faults=0.03)
     run.run_steps(1500, faults=0.0)
-    assert run.dispatcher.datasets["data"].untrained_ranges()[0][0] > 1000, "training has stalled"
+    assert set(range(1001)) <= set(run.trained), "training has stalled"
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -151,16 +150,24 @@ def test_without_failures_each_sample_is_trained_once_per_epoch(seed: int) -> No
 
 
 @pytest.mark.parametrize("has_checkpoint", [True, False])
-def test_server_restart_does_not_reassign_samples_that_workers_hold(has_checkpoint: bool) -> None:
-    """The new server learns the assignments from the workers' reports, with or without a checkpoint."""
+def test_server_restart_repeats_only_samples_that_some_worker_does_not_know_as_trained(has_checkpoint: bool) -> None:
+    """The new server learns the leases from the workers' reports, with or without a checkpoint."""
     for seed in range(3):
         run = Simulation(seed, length=100_000, workers=4)
         run.run_steps(500, faults=0.0)
         saved = run.dispatcher.export_state()
         run.run_steps(500, faults=0.0)
+        reports = [worker.cursor.make_report() for worker in run.workers]
+        leased = [leased for lease in run.dispatcher.datasets["data"].leases.values() for leased in lease]
+        in_doubt = subtract_ranges(
+            merge_ranges([(0, max(run.trained) + 1), *leased]), [(0, min(report.trained[0][1] for report in reports))]
+        )
+        assert total_length(in_doubt) < run.trained.total() / 4
         run.restart(saved if has_checkpoint else ())
         run.run_steps(3000, faults=0.0)
-        assert max(run.trained.values()) == 1
+        assert set(range(in_doubt[-1][1])) <= set(run.trained)
+        assert max(run.trained.values()) <= 2
+        assert all(in_doubt[0][0] <= n < in_doubt[-1][1] for n, count in run.trained.items() if count > 1)
 
 
 def test_each_epoch_is_a_different_permutation() -> None:
@@ -172,15 +179,15 @@ def test_each_epoch_is_a_different_permutation() -> None:
 
 def test_only_the_last_batch_of_an_epoch_is_short() -> None:
     cursor = DataCursor(DataAssignment("data", 100), 32)
-    cursor.on_reply(DataAssignment("data", 100, assigned=((0, 40), (60, 130))))
-    cursor.begin_loader_pass()
+    cursor.on_reply(DataAssignment("data", 100, leased=((0, 40), (60, 130))))
+    cursor.begin_loader_pass(32)
     sizes = []
     while batch := cursor.next_batch():
         sizes.append(sum(b - a for a, b in batch))
     assert sizes == [32, 32, 16]
     assert cursor.next_batch() == []
     cursor.mark_trained(3)
-    cursor.begin_loader_pass()
+    cursor.begin_loader_pass(32)
     assert cursor.next_batch() is None, "the cursor must wait for more samples of the second epoch"
     assert cursor.epoch == 1
 
@@ -188,7 +195,7 @@ def test_only_the_last_batch_of_an_epoch_is_short() -> None:
 def test_gradient_accumulation_reports_only_batches_that_are_certainly_trained() -> None:
     """Gradients are accumulated over 4 batches, and the loader prefetches 6."""
     worker = FakeWorker("m", 10**6, 1, prefetch=6)
-    worker.cursor.on_reply(DataAssignment("data", 10**6, assigned=((0, 1000),)))
+    worker.cursor.on_reply(DataAssignment("data", 10**6, leased=((0, 1000),)))
     for _ in range(10):
         for _ in range(4):
             assert worker.load()
@@ -200,7 +207,7 @@ def test_gradient_accumulation_reports_only_batches_that_are_certainly_trained()
 def test_cursor_requests_no_more_samples_than_it_needs() -> None:
     """The loader takes one batch before each request and one while the reply is in flight."""
     dispatcher, cursor = DataDispatcher(LEASE_S), DataCursor(DataAssignment("data", 10**6), 4)
-    cursor.begin_loader_pass()
+    cursor.begin_loader_pass(4)
     cursor.on_reply(dispatcher.on_progress_report(b"w", cursor.make_report(), 0.0))
     for _ in range(6):  # The loader starts by prefetching.
         cursor.next_batch()
@@ -211,7 +218,7 @@ def test_cursor_requests_no_more_samples_than_it_needs() -> None:
         cursor.next_batch()
         cursor.on_reply(reply)
         cursor.mark_trained(2)
-    assert sum(stop - start for start, stop in cursor.make_report().assigned) <= 100
+    assert sum(stop - start for start, stop in cursor.make_report().leased) <= 100
 
 
 def test_merge_and_subtract_ranges() -> None:
@@ -233,17 +240,17 @@ def test_assignment_of_a_lost_worker_is_reassigned() -> None:
     """This happens immediately if the worker left, and after the worker timeout if its connection broke."""
     report = DataAssignment("data", 100, requested=10)
     server = ScriptedServer(limits={"worker_timeout_s": LEASE_S}).start(1, 2, 3)
-    assert [exchange_assignment(server, peer, report).assigned for peer in (1, 2)] == [((0, 10),), ((10, 20),)]
+    assert [exchange_assignment(server, peer, report).leased for peer in (1, 2)] == [((0, 10),), ((10, 20),)]
     server.send(1, Leave(LeaveReason.LEFT))
-    assert exchange_assignment(server, 3, report).assigned == ((0, 10),)
+    assert exchange_assignment(server, 3, report).leased == ((0, 10),)
     server.drop(2)
-    assert exchange_assignment(server, 3, DataAssignment("data", 100, assigned=((0, 10),), requested=10)).assigned == (
+    assert exchange_assignment(server, 3, DataAssignment("data", 100, leased=((0, 10),), requested=10)).leased == (
         (20, 30),
     )
     server.now += LEASE_S
     assert exchange_assignment(
-        server, 3, DataAssignment("data", 100, assigned=((0, 10), (20, 30)), requested=20)
-    ).assigned == (
+        server, 3, DataAssignment("data", 100, leased=((0, 10), (20, 30)), requested=20)
+    ).leased == (
         (10, 20),
         (30, 40),
     )
@@ -255,18 +262,18 @@ def test_worker_that_reconnects_in_time_keeps_its_assignment() -> None:
     server.drop(1)
     server.hello(3, "w1", incarnation=incarnation("w1"))
     assert (
-        exchange_assignment(server, 3, DataAssignment("data", 100, trained=((0, 4),), assigned=((4, 10),))).assigned
-        == ()
+        exchange_assignment(server, 3, DataAssignment("data", 100, trained=((0, 4),), leased=((4, 10),))).leased == ()
     )
     server.now += LEASE_S
-    assert exchange_assignment(server, 2, DataAssignment("data", 100, requested=5)).assigned == ((10, 15),)
-    assert exchange_assignment(server, 3, DataAssignment("data", 100, trained=((0, 10),))).low_watermark == 10
+    assert exchange_assignment(server, 2, DataAssignment("data", 100, requested=5)).leased == ((10, 15),)
+    assert exchange_assignment(server, 3, DataAssignment("data", 100, trained=((0, 10),))).trained == ((0, 10),)
 
 
 @pytest.mark.parametrize(
     ("other", "text"),
     [
         (DataAssignment("data", 101), "length 101 on this worker, but 100 in the run"),
+        (DataAssignment("data", 100, seed=2), "seed 2 on this worker, but 0 in the run"),
         (DataAssignment("data", 100, is_itemized=True), "kind items on this worker, but batches in the run"),
     ],
 )
@@ -278,47 +285,23 @@ def test_dataset_that_differs_from_the_runs_is_rejected(other: DataAssignment, t
     assert text in str(server.error(2))
 
 
-def test_workers_adopt_the_seed_of_the_first_worker_even_after_a_restart() -> None:
-    def exchange(dispatcher: DataDispatcher, name: bytes, cursor: DataCursor) -> None:
-        cursor.on_reply(dispatcher.on_progress_report(name, cursor.make_report(), 0.0))
-
-    first, second, late = (DataCursor(DataAssignment("data", 100, seed), 4) for seed in (1, 2, 3))
-    dispatcher = DataDispatcher(LEASE_S)
-    exchange(dispatcher, b"first", first)
-    first.begin_loader_pass()
-    first.next_batch()
-    first.on_step()
-    exchange(dispatcher, b"first", first)
-    exchange(dispatcher, b"second", second)
-    assert (first.seed, second.seed) == (1, 1)
-
-    restarted = DataDispatcher(LEASE_S)  # It has no checkpoint, and a new worker reaches it first.
-    for name, cursor in ((b"late", late), (b"second", second), (b"late", late)):
-        exchange(restarted, name, cursor)
-    assert (second.seed, late.seed) == (1, 1)
-
-
-def test_empty_dataset_and_unbounded_ranges_are_rejected() -> None:
-    for report in (
-        DataAssignment("data", 0),
-        DataAssignment("data", 9, low_watermark=UNBOUNDED_RANGE_END),
-        DataAssignment("data", 9, assigned=((5, UNBOUNDED_RANGE_END),)),
-    ):
-        with pytest.raises(MalformedMessageError):
-            DataDispatcher(LEASE_S).on_progress_report(b"w", report, 0.0)
+def test_empty_dataset_and_too_many_ranges_are_rejected() -> None:
+    with pytest.raises(MalformedMessageError, match="invalid length 0"):
+        DataAssignment("data", 0)
+    with pytest.raises(MalformedMessageError, match="4097 ranges"):
+        DataAssignment("data", 9, leased=((0, 1),) * 4097)
 
 
 def test_false_report_near_the_maximum_index_does_not_break_other_workers() -> None:
-    for false_index in (UNBOUNDED_RANGE_END - 1, UNBOUNDED_RANGE_END // 2 - 1, UNBOUNDED_RANGE_END // 4 - 1):
+    for false_index in (UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END // 2 - 1, UNBOUNDED_RANGE_END // 4 - 1):
         dispatcher, cursor = DataDispatcher(LEASE_S), DataCursor(DataAssignment("data", 100), 4)
         for false_report in (
-            DataAssignment("data", 100, low_watermark=false_index),
-            DataAssignment("data", 100, assigned=((0, false_index),)),
+            DataAssignment("data", 100, trained=((0, false_index),)),
+            DataAssignment("data", 100, leased=((0, false_index),)),
         ) * 3:
-            with contextlib.suppress(MalformedMessageError):
-                dispatcher.on_progress_report(b"liar", false_report, 0.0)
+            dispatcher.on_progress_report(b"liar", false_report, 0.0)
             cursor.on_reply(dispatcher.on_progress_report(b"honest", cursor.make_report(), 0.0))
-            cursor.begin_loader_pass()
+            cursor.begin_loader_pass(4)
             assert cursor.next_batch()
             cursor.mark_trained(1)
 
@@ -329,7 +312,7 @@ def test_fragmenting_reports_keep_the_checkpoint_readable() -> None:
         scattered = tuple((number, number + 1) for number in range(first, first + 8000, 2))
         dispatcher.on_progress_report(b"liar", DataAssignment("data", 10**9, trained=scattered), 0.0)
     [saved] = dispatcher.export_state()
-    assert assignment_from_pb(assignment_to_pb(saved)) == saved
+    assert assignment_from_pb(CONVERTER.to_pb(saved)) == saved
 
 
 def test_one_worker_cannot_exhaust_the_datasets_or_block_a_name_after_leaving() -> None:
@@ -339,19 +322,19 @@ def test_one_worker_cannot_exhaust_the_datasets_or_block_a_name_after_leaving() 
         dispatcher.on_progress_report(b"wrong", DataAssignment(f"set {number}", 1), 0.0)
     with pytest.raises(ConfigError, match="at most 64 datasets"):
         dispatcher.on_progress_report(b"wrong", DataAssignment("one more", 1), 0.0)
-    assert dispatcher.on_progress_report(b"honest", DataAssignment("other", 10, requested=1), 0.0).assigned
+    assert dispatcher.on_progress_report(b"honest", DataAssignment("other", 10, requested=1), 0.0).leased
     dispatcher.on_leave(b"wrong")
-    assert dispatcher.on_progress_report(b"honest", DataAssignment("data", 100, requested=1), 0.0).assigned == ((0, 1),)
+    assert dispatcher.on_progress_report(b"honest", DataAssignment("data", 100, requested=1), 0.0).leased == ((0, 1),)
 
 
 @pytest.mark.parametrize("num_paused", [1, 2])
 def test_samples_of_workers_that_leave_after_a_long_pause_are_trained_once(num_paused: int) -> None:
-    """The pause holds the low watermark back, so the other workers collect hundreds of trained ranges."""
+    """The paused workers' leases remain as gaps, while the other workers train hundreds of ranges."""
     dispatcher, trained = DataDispatcher(LEASE_S), Counter[int]()
     cursors = {bytes([number]): DataCursor(DataAssignment("data", 10**7), 4) for number in range(4)}
     paused = list(cursors)[:num_paused]
     for cursor in cursors.values():
-        cursor.begin_loader_pass()
+        cursor.begin_loader_pass(4)
     for tick in range(700):
         if tick == 600:
             for worker in paused:
@@ -366,11 +349,29 @@ def test_samples_of_workers_that_leave_after_a_long_pause_are_trained_once(num_p
     assert set(range(1000)) <= trained.keys()
 
 
+def test_samples_behind_more_gaps_than_a_reply_holds_are_trained_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replies then say nothing about the active workers, whose lists of trained ranges reach their limit."""
+    monkeypatch.setattr("loscar_core.data.sample_cursor.MAX_REPORTED_RANGES", 100)
+    dispatcher, trained = DataDispatcher(LEASE_S), Counter[int]()
+    cursors = {bytes([number]): DataCursor(DataAssignment("data", 10**7, is_itemized=True), 1) for number in range(2)}
+    for cursor in cursors.values():
+        cursor.begin_loader_pass(1)
+    for tick in range(300):
+        if tick < 70:
+            dispatcher.on_progress_report(b"paused %d" % tick, replace(cursor.spec, requested=1), 0.0)
+        for worker, cursor in cursors.items():
+            cursor.on_reply(dispatcher.on_progress_report(worker, cursor.make_report(), 0.0))
+            trained.update(start for start, _ in cursor.next_batch() or ())
+            cursor.mark_trained(1)
+    assert len(cursor.make_report().trained) == 100
+    assert len(trained) == trained.total() == 600
+
+
 def test_batch_size_may_change_between_passes() -> None:
     cursor = DataCursor(DataAssignment("data", 100), 4)
-    cursor.on_reply(DataAssignment("data", 100, assigned=((0, 100),)))
-    cursor.begin_loader_pass()
+    cursor.on_reply(DataAssignment("data", 100, leased=((0, 100),)))
+    cursor.begin_loader_pass(4)
     assert cursor.next_batch() == [(0, 4)]
     cursor.mark_trained(1)
-    cursor.begin_loader_pass(batch_size=16)
+    cursor.begin_loader_pass(16)
     assert cursor.next_batch() == [(4, 20)]

@@ -210,7 +210,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     if cls is DataAssignment:
         ends = st.lists(U62, max_size=3, unique=True).map(sorted)
         ranges = ends.map(lambda bounds: tuple(pairwise(bounds)))
-        special = {"name": LINES, "length": st.integers(0, 1 << 40), "trained": ranges, "assigned": ranges}
+        special = {"name": LINES, "length": st.integers(1, 1 << 40), "trained": ranges, "leased": ranges}
     built = st.fixed_dictionaries(fields_of(cls, special)).map(lambda values: cls(**values))
     if cls is m.Commit:
         # The next plan's number is left out on the wire: it follows from the committed round's.

@@ -104,4 +104,4 @@ class DataCursorTable:
             self._pending_heartbeat_ns = 0
             self.needs_settings = True
             for cursor in self.by_name.values():
-                cursor.on_reply_lost()
+                cursor.is_refilling = False

@@ -213,7 +213,7 @@ class MixVR(torch.optim.Optimizer):
     @torch.no_grad()
     def _load_parameters(self, vector: Tensor) -> None:
         sizes = [p.numel() for p in self._parameters]
-        for parameter, values in zip(self._parameters, vector.split(sizes), strict=True):
+        for parameter, values in zip(self._parameters, torch.split(vector, sizes), strict=True):
             parameter.copy_(values.view_as(parameter))
 
 
