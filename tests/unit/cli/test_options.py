@@ -49,7 +49,7 @@ CHANGED: dict[type, dict[str, Any]] = {
         "keep_checkpoints": 1,
         "resume": True,
     },
-    StreamLimits: {"max_bandwidth": 1e6},
+    StreamLimits: {},
     WorkerOptions: {"servers": "a:1;b:2", "local_steps": "auto", "overlap_steps": 3, "slowdown": 1.5, "lr": 1e-4},
 }
 
