@@ -429,15 +429,7 @@ class SnapshotHeader:
 
 
 WorkerMessage = (
-    Hello
-    | Contribution
-    | Heartbeat
-    | SnapshotChunk
-    | Ready
-    | ResyncRequest
-    | StopRun
-    | Leave
-    | SnapshotHeader
+    Hello | Contribution | Heartbeat | SnapshotChunk | Ready | ResyncRequest | StopRun | Leave | SnapshotHeader
 )
 
 

@@ -29,7 +29,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import sanitize_text
-from loscar_proto.convert.messages import batch_server_messages, decode_worker_message, encode_server_message
+from loscar_proto.convert.messages import batch_server_messages, decode_worker_message
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.channel import SERVICE_NAME
 from loscar_proto.rpc.errors import to_status

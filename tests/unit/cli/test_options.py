@@ -22,7 +22,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_server.config import ServerOptions, StreamLimits
+from loscar_server.config import ServerOptions
 
 CHANGED: dict[type, dict[str, Any]] = {
     RunConfig: {
@@ -49,7 +49,6 @@ CHANGED: dict[type, dict[str, Any]] = {
         "keep_checkpoints": 1,
         "resume": True,
     },
-    StreamLimits: {},
     WorkerOptions: {"servers": "a:1;b:2", "local_steps": "auto", "overlap_steps": 3, "slowdown": 1.5, "lr": 1e-4},
 }
 

@@ -351,8 +351,6 @@ class Connection:
         self._snapshot_chunks.clear()
         self.engine.on_disconnect()
         self._deliver(())  # Lets the communicator publish that no round is open.
-        if self._all_reduce is not None:
-            self._all_reduce.restart(was_cut=False)
         self.data_cursors.on_disconnect()
 
     async def _run_call(self, target: str, welcome_timeout_s: float) -> None:
