@@ -10,7 +10,7 @@ The name of a field gives its unit: `_s` is seconds, `_ago_s` is seconds since a
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
