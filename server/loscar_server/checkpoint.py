@@ -291,19 +291,17 @@ def _encode_header(arrays: dict[str, NDArray[Any]]) -> bytes:
     return encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays))})
 
 
-def _map_large_arrays(path: Path) -> dict[str, NDArray[Any]]:
-    """Memory-map the large float32 arrays of a valid safetensors file, read-only."""
-    arrays = {}
-    with path.open("rb") as file:
-        header_size = int.from_bytes(file.read(8), "little")
-        entries = json.loads(file.read(header_size))
-        entries.pop("__metadata__", None)
-        for name, entry in entries.items():
-            start, stop = entry["data_offsets"]
-            if entry["dtype"] == "F32" and stop - start >= _MIN_MAPPED_BYTES:
-                mapped = np.memmap(file, np.float32, "r", 8 + header_size + start, tuple(entry["shape"]))
-                arrays[name] = np.asarray(mapped)
-    return arrays
+def map_safetensors(path: Path) -> tuple[dict[str, str], dict[str, Any], NDArray[np.uint8]]:
+    """Return the metadata of a safetensors file, the header's entry for each tensor, and the memory-mapped data.
+
+    Raises:
+        SafetensorError: The header is invalid or does not match the file's size.
+    """
+    with safe_open(path, framework="numpy"):  # Validates the header.
+        data = np.asarray(np.memmap(path, np.uint8, "r"))
+    header_end = 8 + int.from_bytes(data[:8].tobytes(), "little")
+    entries = json.loads(data[8:header_end].tobytes())
+    return entries.pop("__metadata__", None) or {}, entries, data[header_end:]
 
 
 def read_checkpoint(path: Path) -> SavedState:
@@ -316,11 +314,13 @@ def read_checkpoint(path: Path) -> SavedState:
         MalformedMessageError: The file is intact, but its content is invalid or has another format version.
     """
     try:
-        with safe_open(path, framework="numpy") as file:
-            checksums = json.loads((file.metadata() or {})["crc"])
-            arrays = _map_large_arrays(path)
-            # Copy the arrays, because the library may return read-only ones.
-            arrays |= {name: file.get_tensor(name).copy() for name in file.keys() - arrays.keys()}
+        metadata, entries, data = map_safetensors(path)
+        checksums = json.loads(metadata["crc"])
+        arrays: dict[str, NDArray[Any]] = {}
+        for name, entry in entries.items():
+            values = data[slice(*entry["data_offsets"])]
+            values = values if values.size >= _MIN_MAPPED_BYTES else values.copy()
+            arrays[name] = values.view(np.float32) if entry["dtype"] == "F32" else values
     except KeyError as error:
         raise ConfigError(f"not a LOSCAR checkpoint: it has no {error}") from None
     except (SafetensorError, ValueError) as error:

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, split_integers_into_floats
 from loscar_core.errors import ConfigError, LoscarError, ModelMismatchError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout, TensorSpec, require_same_layout, tensor_offsets
-from loscar_server.checkpoint import read_checkpoint
+from loscar_server.checkpoint import map_safetensors, read_checkpoint
 
 _NUMPY_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {
     f"I{8 * size}": f"<i{size}" for size in (1, 2, 4, 8)
@@ -33,25 +32,16 @@ class InitialModelFile:
         self.name = str(path)
         self._path = path
         try:
-            with safe_open(path, framework="numpy") as file:  # Validates the header.
-                is_checkpoint = "crc" in (file.metadata() or {})
-            self._checkpoint = read_checkpoint(path) if is_checkpoint else None
-            with path.open("rb") as raw:
-                header_size = int.from_bytes(raw.read(8), "little")
-                self._entries: dict[str, Any] = json.loads(raw.read(header_size))
             # Mapped now, so that it does not matter if the file is replaced before the first worker joins.
-            self._data = np.memmap(path, np.uint8, "r")[8 + header_size :]
+            metadata, self._entries, self._data = map_safetensors(path)
+            self._checkpoint = read_checkpoint(path) if "crc" in metadata else None
         except (OSError, SafetensorError, LoscarError) as error:
             raise ConfigError(f"--init-from {path} is not a readable safetensors file: {error}").with_hint(
                 "give a checkpoint, or a model that `loscar fetch` or safetensors.torch.save_model has written"
             ) from None
-        self._entries.pop("__metadata__", None)
         for name, entry in self._entries.items():
-            if (
-                not is_checkpoint
-                and entry["dtype"] in _NUMPY_DTYPES
-                and not np.isfinite(self._tensor_values(name)).all()
-            ):
+            is_readable = self._checkpoint is None and entry["dtype"] in _NUMPY_DTYPES
+            if is_readable and not np.isfinite(self._tensor_values(name)).all():
                 raise ConfigError(f"--init-from {path}: tensor {name} holds NaN or infinity")
 
     def check(self, layout: Layout) -> None:

@@ -6,15 +6,17 @@ import numpy as np
 import pytest
 from cluster import Cluster
 from recovery_scenarios import RecoveryScenario, replica_report, server_after_rounds
+from scripted_server import RUN_ID, ScriptedServer
 
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import state_checksum
-from loscar_core.protocol.messages import Goodbye, LeaveReason, SnapshotKind, SnapshotRequest
+from loscar_core.protocol.messages import Goodbye, Heartbeat, LeaveReason, SnapshotKind, SnapshotRequest, WorkerReport
 from loscar_core.protocol.term_history import Position
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import SteppedDown
 from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 
 
 @pytest.mark.parametrize("rounds", [3, 40])
@@ -122,6 +124,24 @@ def test_new_worker_that_trained_first_follows_the_original_run(has_checkpoint: 
     run.run(until=lambda: len(run.machine.members.active()) == 3)
     run.drain()
     np.testing.assert_array_equal(new.engine.replica.vector, run.machine.replica.vector)
+
+
+def test_restarted_worker_that_resumed_from_the_checkpoint_is_not_waited_for() -> None:
+    """As after `launch` is repeated: its new worker loads the checkpoint before a remote worker returns."""
+    before = server_after_rounds(3, 1, 2, value=1.0)
+    before.send(1, Heartbeat(0, 3, WorkerReport(steps=3)))
+    *_, saved = before.machine.iter_saved_state()
+    at_checkpoint = replica_report(before)
+    for peer in (1, 2) * 5:
+        before.contribute(peer)
+    server = ScriptedServer()
+    server.machine = ServerStateMachine(server.machine.config, server.machine.limits, RUN_ID, server.now, saved)
+    server.hello(1)
+    server.tick(server.machine.limits.start_delay_s)
+    assert server.round == 3
+    server.hello(2, **replica_report(before))
+    server.hello(11, "w1", **at_checkpoint)
+    assert server.last(2, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA)
 
 
 def test_server_warns_if_it_continues_without_the_rounds_of_a_late_worker() -> None:

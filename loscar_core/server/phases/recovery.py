@@ -218,9 +218,10 @@ class Recovery(PhaseHandler):
         )
 
     def _count_restarted_workers(self) -> int:
-        """Count the new processes that have the name of a worker in the checkpoint, which therefore will not return."""
+        """Count the workers that have a name in the checkpoint, but no replica of the previous server to report."""
         names = set(self.server.accountant.saved_names.values())
-        return sum(member.name in names and not member.hello.has_model_state for member in self.members.workers())
+        hellos = (member.hello for member in self.members.workers() if member.name in names)
+        return sum(not hello.has_model_state or self._is_abandoned(hello) for hello in hellos)
 
     def _resume_from(self, saved: SavedState) -> Training:
         self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
