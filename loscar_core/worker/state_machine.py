@@ -610,10 +610,12 @@ class WorkerStateMachine:
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
         """Return the actions that reset the local model after the run was rolled back, extended or replaced."""
-        config = self.run.accept_restart()
+        previous, config = self.run.require_config(), self.run.accept_restart()
+        event = f"the run was restarted from round {config.generation_round}"
+        if config.generation == previous.generation:
+            event = "other workers have returned with the original run"
         warning = LogWarning(
-            f"the run was restarted from round {config.generation_round}: "
-            f"worker {self.membership.name} discards its own state and takes the global model"
+            f"{event}: worker {self.membership.name} discards its own state and takes the global model"
         )
         return [*discard_local_progress(self.contribution_log, self.replica, self.replica.buffers), warning]
 

@@ -102,6 +102,7 @@ def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Process
         crew.wait_for_rounds(second)
         gate.enable()
         crew.train_until(lambda: len(status_of(second.address).members) == 3, "all workers join")
+        crew.train_until(lambda: len(crew.events("running")) == 3, "the second server trains again")
         crew.wait_for_rounds(second)
         assert crew.events("running")[-1]["recovered"], "the run restarted from the beginning"
         crew.end_and_audit(second)

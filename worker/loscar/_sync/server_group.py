@@ -43,7 +43,9 @@ from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_fr
 JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02
 
-PER_SHARD_SETTINGS = frozenset(("seed", "shard", "rounds", "duration_s", "max_steps", "generation", "generation_round"))
+PER_SHARD_SETTINGS = frozenset(
+    ("seed", "shard", "rounds", "duration_s", "max_steps", "start_id", "generation", "generation_round")
+)
 """Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
 ends the run."""
 
