@@ -224,10 +224,9 @@ def test_infinite_or_huge_buffer_values_are_rejected(value: float) -> None:
     assert isinstance(server.error(1), DivergedError)
 
 
-def test_incomplete_bucket_is_discarded_when_its_stream_is_replaced() -> None:
+def test_incomplete_contribution_is_resent_when_its_stream_is_replaced() -> None:
     server = ScriptedServer(sizes=SMALL).start(1, 2)
-    contribution = server.contribution(1.0)
-    server.send(1, replace(contribution, values=contribution.values[:4]))
+    server.send(1, server.contribution(1.0))
     server.hello(3, "w1", term=1, position=Position(1, 0))
     server.ready(3)
     for message in [server.contribution(1.0, bucket=p) for p in range(3)]:
