@@ -132,6 +132,7 @@ def test_empty_bucket_is_sent_as_an_empty_message() -> None:
     assert server.machine.current_round.fully_contributed_slots() == set()
     server.send(1, messages[2])
     assert server.round == 1
+    assert server.member(1).stats.num_latency_samples == 1
     aggregates = server.received(1, AggregateChunk)
     assert [(a.bucket, a.count, decode_bitmap(a.included)) for a in aggregates] == [
         (0, 0, [0]),

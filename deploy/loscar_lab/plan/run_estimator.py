@@ -239,7 +239,7 @@ class RunEstimate:
             + selection_bytes
         )
         replicas = min(self.num_stragglers, policy.max_stragglers_in_memory)  # The others are on disk.
-        return PeakMemory(worker, server + 4 * k * self.scenario.workers + 4 * d * replicas)
+        return PeakMemory(worker, server + self.payload * self.scenario.workers + 4 * d * replicas)
 
 
 class _ProxyTask(Task):

@@ -47,6 +47,9 @@ class TopKAccumulator(RoundAccumulator):
         self._totals: dict[int, dict[int, int]] = {}  # slot -> bucket index -> number of values
         self._closed: dict[int, _ClosedBucket] = {}
 
+    def has_sent_values(self, slot: int) -> bool:
+        return True  # Every contribution has k values, even if most of its buckets are empty.
+
     def _store(self, state: BucketSum, slot: int, message: Contribution) -> None:
         bucket = state.bucket
         if bucket.is_buffer:

@@ -53,7 +53,7 @@ TERMINATING_PROXY_HINT = (
 )
 
 MAX_MESSAGE_BYTES = 4 << 20
-"""Size limit of a gRPC message. LOSCAR's own messages contain at most 1 MiB of values."""
+"""Size limit of a gRPC message. A stream splits larger messages into fragments."""
 
 GrpcOptions = list[tuple[str, int | str]]
 
