@@ -113,7 +113,7 @@ def test_straggler_that_missed_a_commit_gets_it_from_its_own_log() -> None:
 @pytest.mark.slow
 def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     """This holds however much of its contribution had reached the server."""
-    run = SlowLink(num_parameters=1 << 13, aggregation=Aggregation.MEAN)
+    run = SlowLink(num_parameters=1 << 13, sizes=TransferSizes(max_bucket_size=512), aggregation=Aggregation.MEAN)
     initial = run.workers[0].live.copy()
     run.run_until_straggler()
     num_interrupted = 0
