@@ -3,13 +3,7 @@
 from __future__ import annotations
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import (
-    MergeInput,
-    Method,
-    apply_method_config,
-    parse_options,
-    require_selection,
-)
+from loscar_core.methods.base import MergeInput, Method, apply_method_config, parse_options
 from loscar_core.methods.baselines import Blend, LocalSgd
 from loscar_core.methods.dppf import Dppf
 from loscar_core.methods.loscar_sgd import LoscarSgd
@@ -36,13 +30,4 @@ def parse_method(text: str) -> Method:
     return parse_options(method_class, options)
 
 
-__all__ = [
-    "METHODS",
-    "Merge",
-    "MergeInput",
-    "Method",
-    "apply_method_config",
-    "parse_method",
-    "parse_options",
-    "require_selection",
-]
+__all__ = ["METHODS", "Merge", "MergeInput", "Method", "apply_method_config", "parse_method", "parse_options"]

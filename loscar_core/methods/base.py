@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote
 
 from loscar_core.compression.codecs import Floats
 from loscar_core.errors import ConfigError
-from loscar_core.methods.merge import Merge, MergeKind
+from loscar_core.methods.merge import Merge
 from loscar_core.selection.selectors import SelectionKind
 
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
@@ -138,15 +138,6 @@ class Method:
         """Whether the method needs the completed fraction of the run, so that the run must have a known end."""
         return False
 
-    @property
-    def uses_merge(self) -> bool:
-        """Whether the `--merge` option (delay-corrected or overwrite) applies to this method."""
-        return False
-
-    def with_merge(self, kind: MergeKind) -> Method:
-        """Return the method configured with the run's `--merge` option, or unchanged if it does not use that option."""
-        return self
-
     @classmethod
     def options(cls) -> dict[str, MethodOption]:
         """Return the method's options, keyed by their names on the command line."""
@@ -248,17 +239,10 @@ def apply_method_config(method: Method, values: Mapping[str, Any], user_specifie
             option = name.replace("_", "-")
             raise ConfigError(f"--{option} {given} is not {method.name}, which has {required}: leave it out")
         settings[name] = value
-    if "merge" in user_specified and not method.uses_merge:
+    if "merge" in user_specified and method.name != "loscar":
         raise ConfigError(f"--merge is a setting of --method loscar: {method.name} has a merge of its own")
     if method.requires_run_length and all(settings.get(name) is None for name in ("rounds", "duration_s", "max_steps")):
         raise ConfigError(f"method {method.name} needs to know the run's end: give --rounds, --duration or --max-steps")
-    require_selection(method, settings.get("selection"))
+    if settings.get("selection") is SelectionKind.TOPK and method.requires_shared_selection:
+        raise ConfigError(f"--selection topk is not for method {method.name}, which {method.requires_shared_selection}")
     return settings
-
-
-def require_selection(method: Method, selection: SelectionKind | None) -> None:
-    """Raise ConfigError if the method does not work with this way of selecting the coordinates to send."""
-    if selection is SelectionKind.TOPK and method.requires_shared_selection:
-        raise ConfigError(
-            f"--selection {selection.value} is not for method {method.name}, which {method.requires_shared_selection}"
-        )

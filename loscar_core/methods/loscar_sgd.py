@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge, MergeKind, merge
@@ -15,13 +15,6 @@ class LoscarSgd(Method):
     name = "loscar"
 
     kind: MergeKind = field(default=MergeKind.DELAY_CORRECTED, metadata={"option": False})
-
-    @property
-    def uses_merge(self) -> bool:
-        return True
-
-    def with_merge(self, kind: MergeKind) -> LoscarSgd:
-        return replace(self, kind=kind)
 
     def merge(self, merge_input: MergeInput) -> Merge:
         return merge(self.kind, merge_input.replica, merge_input.new_replica, merge_input.sent)

@@ -422,7 +422,8 @@ class ServerStateMachine(ServerState):
                 f"this server is shard {self.config.shard} of the run; the worker expects shard {hello.shard}. "
                 "Give the worker the address of each shard, in order and separated by semicolons"
             )
-        # A returning worker is exempt, because its run's method replaces that of a restarted server.
+        # The first worker's layout becomes the run's, so it must fit the method. A returning worker is exempt, because
+        # its run's method replaces that of a restarted server.
         needs_state = self.config.method.partition(":")[0] == MixVr.name and hello.shard.index == 0 and hello.term == 0
         if needs_state and not has_state_buffers(hello.layout):
             raise MissingStateError("the run's method is mixvr, but the worker's model lacks its buffers")

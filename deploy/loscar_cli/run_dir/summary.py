@@ -52,7 +52,7 @@ def build_summary(
     return {
         "task": None,
         "method": method.name,
-        "merge": config.merge.value if method.uses_merge else None,
+        "merge": config.merge.value if method.name == "loscar" else None,
         "workers": len(workers),
         "density": config.density if config.density is not None else "auto",
         "selection": config.selection.value if config.selection else "auto",

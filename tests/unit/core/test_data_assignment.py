@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 from scripted_server import ScriptedServer, incarnation
@@ -349,22 +348,14 @@ def test_samples_of_workers_that_leave_after_a_long_pause_are_trained_once(num_p
     assert set(range(1000)) <= trained.keys()
 
 
-def test_samples_behind_more_gaps_than_a_reply_holds_are_trained_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replies then say nothing about the active workers, whose lists of trained ranges reach their limit."""
-    monkeypatch.setattr("loscar_core.data.sample_cursor.MAX_REPORTED_RANGES", 100)
-    dispatcher, trained = DataDispatcher(LEASE_S), Counter[int]()
-    cursors = {bytes([number]): DataCursor(DataAssignment("data", 10**7, is_itemized=True), 1) for number in range(2)}
-    for cursor in cursors.values():
-        cursor.begin_loader_pass(1)
-    for tick in range(300):
-        if tick < 70:
-            dispatcher.on_progress_report(b"paused %d" % tick, replace(cursor.spec, requested=1), 0.0)
-        for worker, cursor in cursors.items():
-            cursor.on_reply(dispatcher.on_progress_report(worker, cursor.make_report(), 0.0))
-            trained.update(start for start, _ in cursor.next_batch() or ())
-            cursor.mark_trained(1)
-    assert len(cursor.make_report().trained) == 100
-    assert len(trained) == trained.total() == 600
+def test_overfull_report_keeps_the_lowest_and_the_newest_trained_ranges() -> None:
+    scattered = tuple((number, number + 1) for number in range(0, 8192, 2))
+    cursor = DataCursor(DataAssignment("data", 10**6), 4)
+    cursor.on_reply(DataAssignment("data", 10**6, trained=scattered, leased=((9000, 9004),)))
+    cursor.begin_loader_pass(4)
+    cursor.next_batch()
+    cursor.on_step()
+    assert cursor.make_report().trained == (*scattered[:64], *scattered[65:], (9000, 9004))
 
 
 def test_batch_size_may_change_between_passes() -> None:

@@ -36,7 +36,7 @@ from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import NonFiniteError
-from loscar_core.methods import MergeInput, Method, require_selection
+from loscar_core.methods import MergeInput, Method
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import RunConfig
@@ -558,7 +558,6 @@ def _is_sweep_aggregate(update: ModelUpdate) -> TypeGuard[AggregateUpdate]:
 
 @cache
 def load_run_method(config: RunConfig) -> Method:
-    """Load the training method of a run. Raises ConfigError if it is unknown or cannot use the run's selection."""
-    method = load_method(config.method).with_merge(config.merge)
-    require_selection(method, config.selection)
-    return method
+    """Load the training method of a run. Raises ConfigError if it is unknown."""
+    method = load_method(config.method)
+    return replace(method, kind=config.merge) if isinstance(method, LoscarSgd) else method
