@@ -22,17 +22,12 @@ from loscar_core.backports import StrEnum
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge
-from loscar_core.protocol.model_layout import Layout
 from loscar_core.selection.selectors import SelectionKind
 
 MAX_BUDGET = 10**9
 
 STATE_BUFFERS = ("mixvr_w", "mixvr_d", "mixvr_d_round")
 """Names of the model's buffers that hold w, the averaged d, and the number of the round in which d was averaged."""
-
-
-def has_state_buffers(layout: Layout) -> bool:
-    return any(spec.name.endswith(STATE_BUFFERS) for spec in layout.buffers)
 
 
 class MixVrSchedule(StrEnum):

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE
 from loscar_core.errors import ConfigError, MetadataMismatchError, ModelMismatchError
+from loscar_core.methods.mixvr import STATE_BUFFERS
 
 MAX_NUM_PARAMETERS = 1 << 40
 """Largest supported number of parameters. The selection algorithms are specified up to this size."""
@@ -154,6 +155,10 @@ class Layout:
     def num_parameters(self) -> int:
         """Number of values in the parameter vector."""
         return sum(tensor.size for tensor in self.parameters)
+
+    @property
+    def has_mixvr_state(self) -> bool:
+        return any(spec.name.endswith(STATE_BUFFERS) for spec in self.buffers)
 
     @cached_property
     def buffer_size(self) -> int:

@@ -25,7 +25,7 @@ from loscar_core.errors import (
     SupersededError,
     VersionMismatchError,
 )
-from loscar_core.methods.mixvr import MixVr, has_state_buffers
+from loscar_core.methods.mixvr import MixVr
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
@@ -425,7 +425,7 @@ class ServerStateMachine(ServerState):
         # The first worker's layout becomes the run's, so it must fit the method. A returning worker is exempt, because
         # its run's method replaces that of a restarted server.
         needs_state = self.config.method.partition(":")[0] == MixVr.name and hello.shard.index == 0 and hello.term == 0
-        if needs_state and not has_state_buffers(hello.layout):
+        if needs_state and not hello.layout.has_mixvr_state:
             raise MissingStateError("the run's method is mixvr, but the worker's model lacks its buffers")
         if self.layout is None:
             size = hello.layout.num_parameters + hello.layout.buffer_size

@@ -13,7 +13,6 @@ import torch
 from loscar.session import Session
 from loscar.tasks.partition import BatchIterator
 from loscar_core.errors import ConfigError
-from loscar_core.methods.mixvr import has_state_buffers
 from loscar_proto.system.atomic_files import open_atomic
 
 log = logging.getLogger("loscar.worker")
@@ -48,7 +47,7 @@ class WorkerCheckpointer:
         state = {
             "session": self._session.state_dict(),
             "optimizer": self._optimizer.state_dict(),
-            "has_state_buffers": has_state_buffers(self._session.layout),
+            "has_mixvr_state": self._session.layout.has_mixvr_state,
             "batches": self._batches.state_dict(),
         }
         try:

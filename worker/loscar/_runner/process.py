@@ -313,7 +313,7 @@ def _join(
             process_group=None,  # tasks do not average gradients over processes
         )
 
-    if saved is not None and saved.get("has_state_buffers"):
+    if saved is not None and saved.get("has_mixvr_state"):
         add_state_buffers(model)
     with internal_join_options(seen_end_marker=end_marker):
         with contextlib.suppress(MissingStateError):  # Only the server knows whether the run's method is MixVR.

@@ -23,18 +23,20 @@ from torch.nn.parallel import DistributedDataParallel
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar.session import Session, SessionStatus
 from loscar_core.errors import ConfigError, MissingStateError
-from loscar_core.methods.mixvr import STATE_BUFFERS, MixVr, has_state_buffers
+from loscar_core.methods.mixvr import STATE_BUFFERS, MixVr
 
 LossClosure = Callable[[], Tensor]
 """Computes the loss of a fixed batch at the model's current parameters. Every call must use the same batch."""
 
 
-def add_state_buffers(model: nn.Module) -> None:
-    """Give the model the buffers that MixVR averages, unless it has them. They are not part of its `state_dict`."""
+def add_state_buffers(model: nn.Module) -> list[Tensor]:
+    """Return the buffers that MixVR averages, adding them to the model if needed. Its `state_dict` omits them."""
+    *_, module = iter_wrapped_modules(model)  # The session sees only the innermost module.
     x = _flatten(p for p in model.parameters() if p.requires_grad)
     for name, values in zip(STATE_BUFFERS, (x, torch.zeros_like(x), x.new_zeros(())), strict=True):
-        if not hasattr(model, name):
-            model.register_buffer(name, values, persistent=False)
+        if not hasattr(module, name):
+            module.register_buffer(name, values, persistent=False)
+    return [module.get_buffer(name) for name in STATE_BUFFERS]
 
 
 class MixVR(torch.optim.Optimizer):
@@ -85,8 +87,7 @@ class MixVR(torch.optim.Optimizer):
             (m.no_sync for m in iter_wrapped_modules(model) if isinstance(m, DistributedDataParallel)), nullcontext
         )
         self._average_over_ranks: Callable[[list[Tensor]], None] = lambda _: None
-        add_state_buffers(model)
-        self._w, self._shared_d, self._shared_d_round = (model.get_buffer(name) for name in STATE_BUFFERS)
+        self._w, self._shared_d, self._shared_d_round = add_state_buffers(model)
         # This worker's own d estimates the gradient at x_prev, which keeps it valid when a merge moves x.
         x = _flatten(self._parameters)
         self.state[self._parameters[0]] = {"d": torch.zeros_like(x), "x_prev": x}
@@ -128,7 +129,7 @@ class MixVR(torch.optim.Optimizer):
             ConfigError: If the run's method is not mixvr, or the optimizer was created after joining.
             LoscarError: If the session fails while waiting.
         """
-        if not has_state_buffers(session.layout):
+        if not session.layout.has_mixvr_state:
             raise MissingStateError("the model joined without the buffers of MixVR")
         if session.internals.ranks is not None:
             self._average_over_ranks = session.internals.ranks.average
