@@ -170,7 +170,7 @@ class Worker:
         engine, plan = self._engine, opened.plan
         if engine is None or self._connection is None:
             return
-        size = opened.indices.size
+        size = opened.size
         values = engine.replica.gather(opened.indexer) + self._noise[:size]
         messages = engine.make_contribution(opened, values, NO_BUFFERS, 1, 0)
         if messages:

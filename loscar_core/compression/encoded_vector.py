@@ -46,8 +46,9 @@ class EncodedVector:
         return EncodedVector(WireDtype.FLOAT32, values.size, [EncodedChunk(0, values.size, as_bytes(values))])
 
     def insert(self, start: int, count: int, payload: Payload) -> None:
-        """Store `count` values from position `start` on. A payload from a peer must pass `validate_payload` first."""
-        bisect.insort(self.chunks, EncodedChunk(start, start + count, payload), key=attrgetter("start"))
+        """Store `count` values from position `start` on, which must be valid. An empty payload leaves them 0."""
+        if payload:
+            bisect.insort(self.chunks, EncodedChunk(start, start + count, payload), key=attrgetter("start"))
 
     def chunks_within(self, start: int, stop: int) -> Iterator[EncodedChunk]:
         """Yield chunks that cover the positions [start, stop), cut so that little else has to be decoded.

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
-from numpy.typing import NDArray
 from typing_extensions import Self
 
 from loscar_core.compression.checksum import crc32
+from loscar_core.compression.codecs import Floats as Floats
 from loscar_core.compression.codecs import as_bytes as as_bytes
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionTable
@@ -23,8 +23,6 @@ from loscar_core.protocol.messages import SnapshotHeader
 from loscar_core.protocol.round_plan import HistoryEntry, RoundHistory, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import Indexer, as_indices
-
-Floats = NDArray[np.float32]
 
 MAX_UNSUMMED_DIGEST_VALUES = 1 << 16
 """Size of the largest round whose values enter the digest individually."""

@@ -11,11 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
+from loscar_core.compression.codecs import Floats as Floats
 from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteError
-
-Floats = NDArray[np.float32]
 
 MAX_MAGNITUDE = 1e30
 """Largest accepted magnitude of a contributed value. A sum of thousands of them still fits in float32."""

@@ -6,13 +6,12 @@ coordinate order, and their compressed indices relative to the start of the buck
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from typing import TypeVar
 
 import numpy as np
 
-from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.index_coding import decode_indices, encode_indices
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
@@ -39,18 +38,14 @@ def encode_sparse_bucket(empty: M, bucket: Bucket, indices: Indices, values: Flo
     return replace(empty, values=encode(values, wire_dtype), indices=coded, count=indices.size)
 
 
-def decode_sparse_bucket(
-    message: Contribution | AggregateChunk, bucket: Bucket, wire_dtype: WireDtype, max_magnitude: float = math.inf
-) -> tuple[Indices, Floats]:
-    """Return the ascending int64 coordinates of a top-k message and their float32 values, which may be a view of it.
+def decode_sparse_indices(message: Contribution | AggregateChunk, bucket: Bucket) -> Indices:
+    """Return the `message.count` ascending int64 coordinates of a top-k message.
 
     Raises:
-        MalformedMessageError: If the count, the indices and the values do not match each other or the bucket.
-        DivergedError: If a value is not finite or exceeds `max_magnitude`.
+        MalformedMessageError: If the count and the indices do not match each other or the bucket.
     """
-    if not 0 <= message.count <= bucket.size:
+    if not 0 <= message.count <= bucket.size or bool(message.count) != bool(message.values):
         raise MalformedMessageError(f"bucket {bucket.index}: {message.count} values of {bucket.size} coordinates")
-    if not (message.count or message.values or message.indices):
-        return np.empty(0, np.int64), np.empty(0, np.float32)
-    values = decode(message.values, wire_dtype, message.count, max_magnitude)
-    return decode_indices(message.indices, message.count, bucket.size) + bucket.start, values
+    if not (message.count or message.indices):
+        return np.empty(0, np.int64)
+    return decode_indices(message.indices, message.count, bucket.size) + bucket.start

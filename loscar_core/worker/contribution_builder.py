@@ -68,23 +68,24 @@ class ContributionBuilder:
         if values is not None:
             indexer = open_round.candidate_indexer
             self.rounder.subtract_rounded(indexer, replica.gather(indexer), values)
+        buffer_changes = _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers)
         try:
-            record = open_round.contribute(
-                values,
-                _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers),
-                term=term,
-                local_steps=local_steps,
-                overlap_steps=overlap_steps,
-                total_steps=total_steps,
-                update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
-                samples_per_step=samples_per_step,
-                run_steps=0 if values is None else run_steps,
-                missed_steps=self.run_steps.missed,
-            )
+            record = open_round.contribute(values, buffer_changes, term)
         except NonFiniteError as error:
             raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None
-        first, *others = record.messages
-        record.messages = (replace(first, loss=self.loss, num_edits=self.num_edits), *others)
+        first = replace(
+            record.messages[0],
+            local_steps=local_steps,
+            overlap_steps=overlap_steps,
+            total_steps=total_steps,
+            update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
+            samples_per_step=samples_per_step,
+            run_steps=0 if values is None else run_steps,
+            missed_steps=self.run_steps.missed,
+            loss=self.loss,
+            num_edits=self.num_edits,
+        )
+        record.messages = (first, *record.messages[1:])
         self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)
         return record
 

@@ -80,7 +80,7 @@ class ContributionRecord:
         vector = EncodedVector(self.plan.wire_dtype, indexer_size(self.indexer))
         for message in self.messages:
             bucket = self.buckets[message.bucket]
-            if message.values and not bucket.is_buffer and mask >> bucket.index & 1:
+            if not bucket.is_buffer and mask >> bucket.index & 1:
                 vector.insert(bucket.start, bucket.size, message.values)
         return vector
 

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 
-from loscar_core.compression.dtypes import (
-    Payload,
-    encode,
-    require_finite,
-    validate_payload,
-)
+from loscar_core.compression.dtypes import Payload, encode, require_finite, validate_payload
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.buckets import Bucket
@@ -20,7 +16,7 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.model_buffers import from_bytes, to_bytes
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sparse_buckets import decode_sparse_bucket, encode_sparse_bucket
+from loscar_core.protocol.sparse_buckets import decode_sparse_indices, encode_sparse_bucket
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
 from loscar_core.selection.topk import top_k
@@ -40,6 +36,7 @@ class WorkerRound:
         checksum: Checksum of the selection, with which the server verifies that it has derived the same one.
         buckets: The ranges of values that are averaged separately, parameters first and buffers last.
         parameter_buckets: The buckets that hold parameters.
+        indexer: Coordinates of the aggregate; valid once `is_complete`.
         aggregate: The parameters' aggregate at the coordinates `indexer`, as far as it has arrived.
         included: For each bucket, a bitmap of the workers that its aggregate includes.
         received: Indices of the buckets whose aggregate has arrived.
@@ -59,6 +56,7 @@ class WorkerRound:
         self.checksum = plan.checksum(seed, num_parameters, sizes)
         self.buckets = plan.buckets(seed, num_parameters, buffer_size, sizes)
         self.parameter_buckets = [bucket for bucket in self.buckets if not bucket.is_buffer]
+        self.indexer = self.candidate_indexer
         self.aggregate = EncodedVector(plan.wire_dtype, indexer_size(self.candidate_indexer))
         self._new_buffers: dict[int, Floats] = {}  # New values of the changed buffer buckets, by bucket index.
         self._skipped_buckets: list[Bucket] = []
@@ -72,21 +70,8 @@ class WorkerRound:
 
     # --- Contribution ---------------------------------------------------------------------------------------
 
-    def contribute(
-        self,
-        delta: Floats | None,
-        buffers: Floats | None,
-        *,
-        term: int = 0,
-        local_steps: int = 0,
-        overlap_steps: int = 0,
-        total_steps: int = 0,
-        update_steps: int = 0,
-        samples_per_step: int = 0,
-        run_steps: int = 0,
-        missed_steps: int = 0,
-    ) -> ContributionRecord:
-        """Encode this worker's contribution and return its record. The counts become fields of its first message.
+    def contribute(self, delta: Floats | None, buffers: Floats | None, term: int = 0) -> ContributionRecord:
+        """Encode this worker's contribution as one message per bucket, and return its record.
 
         Args:
             delta: Local minus global model at `candidate_indexer`, which the messages may share; None for no progress.
@@ -102,25 +87,11 @@ class WorkerRound:
             assert delta is not None
             require_finite(delta, "the model's progress")
             raise
-        messages = list(record.messages)
-        for bucket in self.buckets:
-            if not bucket.is_buffer:
-                continue
+        record.terms = {term}
+        for bucket in self.buckets[len(self.parameter_buckets) :]:
             changes = None if buffers is None else buffers[bucket.start : bucket.stop]
             values = b"" if changes is None or np.isnan(changes).all() else to_bytes(changes)
-            messages.append(replace(template, bucket=bucket.index, values=values))
-        messages[0] = replace(
-            messages[0],
-            local_steps=local_steps,
-            overlap_steps=overlap_steps,
-            total_steps=total_steps,
-            update_steps=update_steps,
-            samples_per_step=samples_per_step,
-            run_steps=run_steps,
-            missed_steps=missed_steps,
-        )
-        record.messages = tuple(messages)
-        record.terms = {term}
+            record.messages += (replace(template, bucket=bucket.index, values=values),)
         return record
 
     def _encode(self, delta: Floats | None, template: Contribution) -> ContributionRecord:
@@ -135,42 +106,26 @@ class WorkerRound:
         return ContributionRecord(self.plan, self.candidate_indexer, self.buckets, tuple(messages))
 
     def restore_record(self, messages: Sequence[Contribution]) -> ContributionRecord:
-        """Rebuild the record of a saved contribution by decoding its messages.
+        """Rebuild the record of a saved contribution from its messages.
 
         Raises:
             MalformedMessageError: If the messages do not match this round or are incomplete.
             NonFiniteError: If they contain NaN or infinity.
         """
         for message in messages:
-            if not message.values and self._try_fill_zeros(message):
-                continue
             self.add_chunk(
-                AggregateChunk(message.round, message.bucket, message.values, b"", message.indices, message.count)
+                AggregateChunk(message.round, message.bucket, message.values, b"", message.indices, message.count),
+                may_be_empty=True,
             )
         if not self.is_complete:
             raise MalformedMessageError(f"the saved contribution to round {self.plan.round} is incomplete")
         return ContributionRecord(self.plan, self.indexer, self._buckets_for(self.indexer), tuple(messages))
-
-    def _try_fill_zeros(self, message: Contribution | AggregateChunk) -> bool:
-        """Fill the bucket that an empty message stands for with zeros. Return False if it must not be empty."""
-        if self.plan.is_top_k or not 0 <= message.bucket < len(self.buckets):
-            return False
-        bucket = self.buckets[message.bucket]
-        if bucket.is_buffer or bucket.index in self.received:
-            return False
-        self.received.add(bucket.index)
-        return True
 
     def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
         """Return the round's buckets as ranges of positions in an update at the coordinates `indexer`."""
         return self.buckets
 
     # --- Aggregate ------------------------------------------------------------------------------------------
-
-    @property
-    def indexer(self) -> Indexer:
-        """Coordinates of the aggregate; valid once `is_complete`."""
-        return self.candidate_indexer
 
     @property
     def is_complete(self) -> bool:
@@ -181,8 +136,8 @@ class WorkerRound:
         """Smallest number of workers whose updates were averaged in any part of this round."""
         return min(int.from_bytes(bitmap, "little").bit_count() for bitmap in self.included)
 
-    def add_chunk(self, chunk: AggregateChunk) -> None:
-        """Store one bucket of the aggregate.
+    def add_chunk(self, chunk: AggregateChunk, *, may_be_empty: bool = False) -> None:
+        """Store one bucket of the aggregate. With `may_be_empty`, a message without values stands for zeros.
 
         Raises:
             MalformedMessageError: If the bucket has already arrived, or the values do not match it.
@@ -195,27 +150,20 @@ class WorkerRound:
         bucket = self.buckets[chunk.bucket]
         if bucket.index in self.received:
             raise MalformedMessageError(f"received a second aggregate for bucket {bucket.index}")
-        if not bucket.is_buffer:
+        if may_be_empty and not (chunk.values or bucket.is_buffer or self.plan.is_top_k):
+            self._skipped_buckets.append(bucket)
+        elif not bucket.is_buffer:
             self._add_parameters(bucket, chunk)
         elif chunk.values:
             self._new_buffers[bucket.index] = from_bytes(chunk.values, bucket.size)
         self.included[bucket.index] = chunk.included
         self.received.add(bucket.index)
 
-    def try_skip_chunk(self, chunk: AggregateChunk) -> bool:
-        """If `chunk` is an empty placeholder, mark its range of the round's values as skipped and return True.
-
-        While a worker downloads the global model, the server omits a round's update for the coordinates that the
-        rest of the download will deliver.
-        """
-        if chunk.values or not self._try_fill_zeros(chunk):
-            return False
-        self.included[chunk.bucket] = chunk.included
-        self._skipped_buckets.append(self.buckets[chunk.bucket])
-        return True
-
     def has_skipped_bucket_in(self, positions: slice) -> bool:
-        """Return whether the server omitted this round's update for any of these positions in the selection."""
+        """Return whether the server omitted this round's update for any of these positions in the selection.
+
+        It does so while a worker downloads the global model, for the coordinates that the download will deliver.
+        """
         return any(bucket.start < positions.stop and positions.start < bucket.stop for bucket in self._skipped_buckets)
 
     def _add_parameters(self, bucket: Bucket, chunk: AggregateChunk) -> None:
@@ -246,17 +194,10 @@ class WorkerRound:
 class TopKWorkerRound(WorkerRound):
     """A round in which each worker chooses its own coordinates. The aggregate covers the union of all choices."""
 
-    def __init__(
-        self,
-        plan: RoundPlan,
-        seed: int,
-        num_parameters: int,
-        buffer_size: int,
-        sizes: TransferSizes = TransferSizes(),
-    ) -> None:
-        super().__init__(plan, seed, num_parameters, buffer_size, sizes)
-        self._sparse_buckets: dict[int, tuple[Indices, Floats]] = {}
-        self._union_indices: Indexer | None = None
+    @cached_property
+    def _sparse_buckets(self) -> dict[int, tuple[Indices, Payload]]:
+        """The coordinates and the values of the aggregate's buckets, until all of them have arrived."""
+        return {}
 
     def _encode(self, delta: Floats | None, template: Contribution) -> ContributionRecord:
         delta = np.zeros(indexer_size(self.candidate_indexer), np.float32) if delta is None else delta
@@ -283,23 +224,16 @@ class TopKWorkerRound(WorkerRound):
             for bucket in self.buckets
         )
 
-    @property
-    def indexer(self) -> Indexer:
-        if self._union_indices is None:
-            raise AssertionError("the coordinates of a top-k round are unknown until its aggregate is complete")
-        return self._union_indices
-
-    @property
-    def is_complete(self) -> bool:
-        if self._union_indices is None and super().is_complete:
-            decoded = [self._sparse_buckets[bucket.index] for bucket in self.parameter_buckets]
-            self._union_indices = np.concatenate([indices for indices, _ in decoded])
-            self.aggregate = EncodedVector.from_float32(np.concatenate([values for _, values in decoded]))
-            self._sparse_buckets.clear()
-        return self._union_indices is not None
-
     def _add_parameters(self, bucket: Bucket, chunk: AggregateChunk) -> None:
-        self._sparse_buckets[bucket.index] = decode_sparse_bucket(chunk, bucket, self.plan.wire_dtype)
+        indices = decode_sparse_indices(chunk, bucket)
+        validate_payload(chunk.values, self.plan.wire_dtype, indices.size)
+        arrived = self._sparse_buckets
+        arrived[bucket.index] = indices, chunk.values
+        if len(arrived) == len(self.parameter_buckets):
+            self.indexer = np.concatenate([arrived[index][0] for index in sorted(arrived)])
+            self.aggregate = EncodedVector(self.plan.wire_dtype, self.indexer.size)
+            for part in self._buckets_for(self.indexer)[: len(arrived)]:
+                self.aggregate.insert(part.start, part.size, arrived.pop(part.index)[1])
 
     def included_values(self, record: ContributionRecord, mask: int) -> EncodedVector | None:
         """Spread the included values of `record` over the union of all workers' coordinates.

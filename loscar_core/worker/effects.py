@@ -13,7 +13,7 @@ from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
+from loscar_core.selection.selectors import Indexer, indexer_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,11 +51,6 @@ class RoundOpened:
     indexer: Indexer
     contributed: bool
     pause_s: float = 0.0
-
-    @property
-    def indices(self) -> Indices:
-        """Coordinates of the local model to copy, as ascending int64 indices; a new array if `indexer` is a slice."""
-        return as_indices(self.indexer)
 
     @property
     def size(self) -> int:

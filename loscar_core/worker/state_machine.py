@@ -437,8 +437,7 @@ class WorkerStateMachine:
         open_round = self.open_round
         if open_round is None or chunk.round != open_round.plan.round:
             raise MalformedMessageError(f"received an aggregate for round {chunk.round}, which is not open")
-        if snapshot is None or not open_round.try_skip_chunk(chunk):
-            open_round.add_chunk(chunk)
+        open_round.add_chunk(chunk, may_be_empty=snapshot is not None)
         return []
 
     def _on_commit(self, commit: Commit) -> list[WorkerEffect]:

@@ -139,7 +139,7 @@ def valid_messages(target: Target) -> dict[str, WorkerMessage]:
     opened = target.honest.wait_open()
     position = target.honest.engine.replica.position
     checksum = opened.plan.checksum(target.honest.engine.run.config.seed, DIMENSION)  # type: ignore[union-attr]
-    zeros = bytes(4 * opened.indices.size)
+    zeros = bytes(4 * opened.size)
     term = target.honest.engine.progress.term
     return {
         "hello": engine.make_hello(),

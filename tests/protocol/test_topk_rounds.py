@@ -193,7 +193,7 @@ BAD_CONTRIBUTIONS: dict[str, tuple[Callable[[Contribution], Contribution], type[
     "unknown bucket": (lambda m: replace(m, bucket=3), MalformedMessageError, "below 3, got 3"),
     "more than K": (lambda m: replace(m, count=K + 1), MalformedMessageError, "the selection has 7 values"),
     "more than the bucket size": (lambda m: replace(m, count=17), MalformedMessageError, "bucket"),
-    "one less": (lambda m: replace(m, count=m.count - 1), MalformedMessageError, "values"),
+    "one less": (lambda m: replace(m, count=m.count - 1), MalformedMessageError, "indices"),
     "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "values take"),
     "fewer indices": (lambda m: replace(m, indices=m.indices[:-1]), MalformedMessageError, "ind"),
     "no indices": (lambda m: replace(m, indices=b""), MalformedMessageError, "0 bytes of indices"),

@@ -18,6 +18,7 @@ import numpy as np
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import (
     QUANTIZATION_BLOCK_SIZE,
+    Payload,
     WireDtype,
     encode,
     encode_and_subtract,
@@ -82,17 +83,15 @@ class BucketSum:
         """The slots whose contributions the aggregate includes, in ascending order."""
         return sorted(self.received.keys() - (self.weights.deferred_slots if self.weights else ()))
 
-    def add(self, slot: int, message: Contribution) -> None:
-        """Validate and store a worker's update that has a value for every position, or no values if nothing changed."""
-        size, payload = self.bucket.size, message.values
+    def add(self, slot: int, payload: Payload, size: int) -> None:
+        """Validate and store a worker's update of `size` values. The payload is empty if nothing has changed."""
         update = EncodedVector(self.wire_dtype, size)
         if payload and self.bucket.is_buffer:
             validate_buffer_changes(from_bytes(payload, size))
         elif payload:
             validate_payload(payload, self.wire_dtype, size, MAX_MAGNITUDE)
             self.norms[slot] = payload_norms(payload, self.wire_dtype, size)
-        if payload:
-            update.insert(0, size, payload)
+        update.insert(0, size, payload)
         self.updates[slot] = update
 
     def update_rms_by_worker_slot(self) -> dict[int, float]:
@@ -125,25 +124,6 @@ class BucketSum:
         self.result = result
         self.updates.clear()
         self.norms.clear()
-
-
-@dataclass(slots=True)
-class _BufferUpdate:
-    """The model's buffers after the open round.
-
-    Attributes:
-        values: The complete buffer vector; None while no bucket of it has changed.
-        changed_size: End of the last bucket that has changed.
-    """
-
-    values: Floats | None = None
-    changed_size: int = 0
-
-    def set_bucket(self, bucket: Bucket, new_values: Floats, current_buffers: Floats) -> None:
-        if self.values is None:
-            self.values = current_buffers.copy()  # The global model must not change before the commit.
-        self.values[bucket.start : bucket.stop] = new_values
-        self.changed_size = max(self.changed_size, bucket.stop)
 
 
 class RoundAccumulator:
@@ -184,7 +164,7 @@ class RoundAccumulator:
         self.buckets = plan.buckets(seed, num_parameters, replica.buffers.size, limits.sizes)
         self.residual_storage = reusable_array
         self.reopened = False
-        self._buffer_update = _BufferUpdate()
+        self._new_buffers: list[tuple[Bucket, Floats]] = []  # The closed buckets of buffers that have changed.
         self._sums = [
             BucketSum(bucket, WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype) for bucket in self.buckets
         ]
@@ -304,7 +284,7 @@ class RoundAccumulator:
         """Validate and store the values of a message. Top-k rounds override this, because theirs have indices."""
         if message.indices:
             raise SelectionMismatchError(f"round {self.plan.round}: a bucket has indices, but the seed determines them")
-        state.add(slot, message)
+        state.add(slot, message.values, state.bucket.size)
 
     def aggregate_bucket(self, index: int) -> AggregateChunk:
         """Close a bucket, and return its aggregate, which is encoded once for all members."""
@@ -324,10 +304,13 @@ class RoundAccumulator:
         """
         replica = self._replica
         values = self._apply_aggregate()
-        buffers = self._buffer_update.values
+        buffers = replica.buffers.copy() if self._new_buffers else None
+        for bucket, new_values in self._new_buffers:
+            assert buffers is not None
+            buffers[bucket.start : bucket.stop] = new_values
+            if replica.mutable_buffer_size is not None:
+                replica.mutable_buffer_size = max(replica.mutable_buffer_size, bucket.stop)
         digest = replica.next_digest(self.plan, self.indexer, values, buffers)
-        if replica.mutable_buffer_size is not None:
-            replica.mutable_buffer_size = max(replica.mutable_buffer_size, self._buffer_update.changed_size)
         replica.commit(
             term, self.plan, self.indexer, values, buffers, digest, self.contributor_bitmaps(), roster, self.members
         )
@@ -398,7 +381,7 @@ class RoundAccumulator:
         new_values = self._average_buffers(state, self._replica.buffers[bucket.start : bucket.stop])
         if new_values is None:
             return empty
-        self._buffer_update.set_bucket(bucket, new_values, self._replica.buffers)
+        self._new_buffers.append((bucket, new_values.copy()))
         return replace(empty, values=to_bytes(new_values))
 
     def _average_buffers(self, state: BucketSum, current: Floats, /) -> Floats | None:

@@ -11,15 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from loscar_core.compression.dtypes import block_norms, decode
+from loscar_core.compression.dtypes import decode
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.model_buffers import MAX_MAGNITUDE
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sparse_buckets import decode_sparse_bucket, encode_sparse_bucket
+from loscar_core.protocol.sparse_buckets import decode_sparse_indices, encode_sparse_bucket
 from loscar_core.selection.selectors import Indices
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.update_rule import aggregate
@@ -56,11 +55,10 @@ class TopKAccumulator(RoundAccumulator):
             super()._store(state, slot, message)
             return
         self._check_total(slot, bucket, message.count)
-        indices, values = decode_sparse_bucket(message, bucket, state.wire_dtype, MAX_MAGNITUDE)
+        indices = decode_sparse_indices(message, bucket)
+        state.add(slot, message.values, indices.size)
         self._totals.setdefault(slot, {})[bucket.index] = message.count
         self._indices[bucket.index, slot] = indices
-        state.updates[slot] = EncodedVector.from_float32(values)
-        state.norms[slot] = block_norms(values, state.wire_dtype)
 
     def _check_total(self, slot: int, bucket: Bucket, total: int) -> None:
         """Check that a worker which announces `total` values in this bucket can still send exactly k in the round."""

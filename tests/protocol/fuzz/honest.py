@@ -95,7 +95,7 @@ class Recorder:
         self._record_worker_input(peer, TICK)
         self._record_worker_input(peer, DRAINED)
         if opened is not None and not opened.contributed:
-            values = self.rng.normal(size=opened.indices.size).astype(np.float32)
+            values = self.rng.normal(size=opened.size).astype(np.float32)
             if peer == RECORDED_PEER:  # Match `WorkerTarget`, since a top-k aggregate depends on the values.
                 values = engine.replica.gather(opened.indexer) + np.float32(0.25)
             buffers = np.ones(self.target.layout.buffer_size, np.float32)

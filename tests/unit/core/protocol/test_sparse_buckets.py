@@ -14,13 +14,20 @@ from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.index_coding import encode_indices
 from loscar_core.errors import DivergedError, LoscarError, MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
-from loscar_core.protocol.messages import AggregateChunk
-from loscar_core.protocol.sparse_buckets import decode_sparse_bucket, encode_sparse_bucket
+from loscar_core.protocol.messages import AggregateChunk, Contribution
+from loscar_core.protocol.sparse_buckets import decode_sparse_indices, encode_sparse_bucket
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_proto.rpc.stream import MAX_ASSEMBLED_BYTES
 
 SPAN = TransferSizes().top_k_bucket_size
 BUCKET = Bucket(1, SPAN, 2 * SPAN - 5)
+
+
+def decode_sparse_bucket(
+    message: Contribution | AggregateChunk, bucket: Bucket, wire_dtype: WireDtype, max_magnitude: float = np.inf
+) -> tuple[np.ndarray, np.ndarray]:
+    indices = decode_sparse_indices(message, bucket)
+    return indices, decode(message.values, wire_dtype, indices.size, max_magnitude)
 
 
 def random_selection(count: int, seed: int = 0, bucket: Bucket = BUCKET) -> tuple[np.ndarray, np.ndarray]:

@@ -159,7 +159,7 @@ def test_late_or_duplicate_values_are_not_sent() -> None:
     worker = run.workers[0]
     opened = worker.open
     assert opened is not None
-    values = worker.live[opened.indices]
+    values = worker.live[opened.indexer]
     engine = worker.engine
     stale = replace(opened)  # an earlier announcement of the same round
     assert engine.make_contribution(stale, values, worker.buffers, 1, 0) is None
@@ -185,9 +185,8 @@ def test_all_zero_parameter_buckets_are_sent_without_values(dtype: WireDtype) ->
     delta, buffers = np.zeros(9, np.float32), np.zeros(2, np.float32)
     delta[3:6] = 1
     current = make_worker_round(plan, 1, 9, 2, SMALL)
-    record = current.contribute(delta.copy(), buffers, local_steps=5)
+    record = current.contribute(delta.copy(), buffers)
     assert [(m.bucket, bool(m.values)) for m in record.messages] == [(0, False), (1, True), (2, False), (3, True)]
-    assert record.messages[0].local_steps == 5
     restored = make_worker_round(plan, 1, 9, 2, SMALL).restore_record(record.messages)
     np.testing.assert_array_equal(restored.sent, record.sent)
     for wrong in (record.messages[:1] * 2, [replace(record.messages[0], bucket=3)]):
