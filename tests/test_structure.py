@@ -65,6 +65,7 @@ def test_constants_of_other_modules_are_not_patched() -> None:
     Durations may be patched, and so may the listed constants, which only their own module reads.
     """
     allowed = {
+        "MAX_ASSEMBLED_BYTES",
         "MIN_FREE_DISK_BYTES",
         "MIN_INCLUSION_TABLE_CAPACITY",
         "MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL",

@@ -18,7 +18,7 @@ from functools import lru_cache, partial
 import grpc
 
 from loscar_core.compression.packed import load_kernels
-from loscar_core.errors import ConnectError, LoscarError, MissingStateError, StopDeniedError
+from loscar_core.errors import ConnectError, LoscarError, MalformedMessageError, MissingStateError, StopDeniedError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
@@ -31,7 +31,7 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import sanitize_text
 from loscar_proto.convert.messages import batch_server_messages, decode_worker_message
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.rpc.channel import SERVICE_NAME
+from loscar_proto.rpc.channel import MAX_MESSAGE_BYTES, SERVICE_NAME
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox, encode_frame
@@ -195,6 +195,8 @@ class ParameterService:
         peer, now = stream.peer, self.clock()
         try:
             arrival = stream.receive(data)
+            if peer not in self.machine.members.by_peer and stream.outbox.receipts.received_bytes > MAX_MESSAGE_BYTES:
+                raise MalformedMessageError(f"a hello must have at most {MAX_MESSAGE_BYTES} bytes")
             if arrival.has_advanced:
                 self.machine.on_transfer(peer, now)
             if arrival.message is None:

@@ -16,7 +16,7 @@ from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, ServerMessage, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.replication.aggregate_log import AggregateLog
+from loscar_core.server.aggregation.aggregate_log import AggregateLog
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.effects import CatchUpUpdate, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine

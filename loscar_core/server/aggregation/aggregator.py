@@ -10,9 +10,9 @@ from loscar_core.protocol.messages import Commit, OpenRound, ServerMessage
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan, make_end_of_run_plan
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.aggregation.aggregate_log import AggregateLog
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.replication.aggregate_log import AggregateLog
 
 
 class Aggregator:

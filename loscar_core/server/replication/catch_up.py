@@ -30,9 +30,9 @@ from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, ends_with
 from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind, coordinate_span
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.aggregation.aggregate_log import AggregateLog
 from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer
-from loscar_core.server.replication.aggregate_log import AggregateLog
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 

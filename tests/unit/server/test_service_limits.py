@@ -23,6 +23,7 @@ from loscar_core.protocol.messages import Goodbye, Heartbeat, LeaveReason, Welco
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_worker_message
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
+from loscar_proto.rpc.outbox import encode_frame
 from loscar_proto.system.sockets import normalize_peer
 from loscar_server import admission
 from loscar_server.admission import AdmissionInterceptor
@@ -101,6 +102,13 @@ def test_stream_without_hello_is_closed(run: LiveRun) -> None:
             "ConnectError: the server received no Hello message within 2 s",
         )
     assert run.count_rejections("ConnectError") == before + 1
+
+
+def test_stream_cannot_make_the_server_buffer_a_large_message_before_it_has_joined(run: LiveRun) -> None:
+    with RawStream(run.channel) as stream:
+        for index in range(5):
+            stream.send(encode_frame(pb.Frame(fragment=pb.Fragment(data=bytes(1 << 20), is_first=index == 0))))
+        assert "a hello must have at most" in stream.status()[1]
 
 
 def test_incomplete_hello_times_out(run: LiveRun) -> None:
