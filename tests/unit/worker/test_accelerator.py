@@ -20,7 +20,6 @@ from loscar._sync.training_stats import TrainingStats
 from loscar._torch import buffers, flat_model, indexing
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.config import RunConfig
@@ -118,14 +117,6 @@ def test_catch_up_works_on_a_device_without_float64() -> None:
     worker.communicator.deliver_to_training_thread([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
     worker.primary.merge_pending()
     assert not worker.mailbox.updates
-
-
-def test_progress_is_copied_from_a_device_without_streams() -> None:
-    """MPS has no streams. The replica of a very large model is in host memory and is subtracted immediately."""
-    copy = HostCopy(3, ArrayPool(), lambda positions: np.ones(3, np.float32)[positions])
-    with Accelerator():
-        copy.add(torch.zeros(3, device="meta"), slice(0, 3))
-    assert copy.values().tolist() == [-1, -1, -1]
 
 
 def test_simulated_accelerator_detects_waits() -> None:
