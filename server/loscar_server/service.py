@@ -195,7 +195,7 @@ class ParameterService:
         peer, now = stream.peer, self.clock()
         try:
             arrival = stream.receive(data)
-            if peer not in self.machine.members.by_peer and stream.outbox.receipts.received_bytes > MAX_MESSAGE_BYTES:
+            if peer not in self.machine.members.by_peer and len(stream.partial_message or b"") > MAX_MESSAGE_BYTES:
                 raise MalformedMessageError(f"a hello must have at most {MAX_MESSAGE_BYTES} bytes")
             if arrival.has_advanced:
                 self.machine.on_transfer(peer, now)

@@ -50,13 +50,14 @@ class Stream:
         id: The secret with which the worker resumes the stream. It is empty until the server has announced it, and for
             a worker that does not resume streams.
         call_number: The worker's number of the latest call.
+        partial_message: The fragments of the message that is arriving, or None between two messages.
     """
 
     def __init__(self, outbox: Outbox, stream_id: bytes = b"") -> None:
         self.outbox = outbox
         self.id = stream_id
         self.call_number = 0
-        self._partial_message: bytearray | None = None
+        self.partial_message: bytearray | None = None
 
     def make_resume(self) -> pb.Resume:
         """Return the message that tells the peer from where to continue on a new call."""
@@ -76,14 +77,14 @@ class Stream:
 
     def _add_fragment(self, fragment: pb.Fragment) -> Arrival:
         data = fragment.data
-        message = bytearray() if fragment.is_first else self._partial_message
+        message = bytearray() if fragment.is_first else self.partial_message
         if message is None:
             raise MalformedMessageError("received a fragment of a message that has not begun")
         if len(message) + len(data) > MAX_ASSEMBLED_BYTES:
             raise MalformedMessageError(f"a message must have at most {MAX_ASSEMBLED_BYTES} bytes")
         message += data
         self.outbox.on_received(len(data))
-        self._partial_message = None if fragment.is_last else message
+        self.partial_message = None if fragment.is_last else message
         return Arrival(bytes(message) if fragment.is_last else None, has_advanced=len(data) >= MIN_RECEIPT_BYTES)
 
 
