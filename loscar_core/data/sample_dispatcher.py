@@ -130,7 +130,8 @@ class DataDispatcher:
 
     def on_disconnect(self, worker_id: bytes, now: float) -> None:
         """Keep a disconnected worker's samples for one lease period, because it keeps training and may reconnect."""
-        self._reconnect_deadlines[worker_id] = now + self._lease_s
+        if any(worker_id in dataset.leases for dataset in self.datasets.values()):
+            self._reconnect_deadlines[worker_id] = now + self._lease_s
 
     def on_leave(self, worker_id: bytes) -> None:
         """Free the sample ranges of a worker that has left for good."""

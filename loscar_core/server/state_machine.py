@@ -477,12 +477,14 @@ class ServerStateMachine(ServerState):
     def _recover(self) -> None:
         """Abandon this server's global model, if it has one, and recover the run that the workers hold."""
         self.log("the workers hold this run's model; recovering it")
-        abandoned = None if self.replica is None else self.replica.position
-        if abandoned is not None:
+        abandoned = None
+        if self.has_committed_model:
+            *_, abandoned = self.iter_saved_state()
+        if self.replica is not None:
             self.terms.retire_current_term()
         self.enter_phase(ServerPhase.RECOVERING)
         self._switch_handler(Recovery(self, is_recovering=True, abandoned=abandoned))
-        if abandoned is not None and abandoned.round > 0:
+        if abandoned is not None:
             for member in list(self.members.by_peer.values()):  # They rejoin with reports of their replicas.
                 self.dismiss(
                     member, LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting model of this run"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import pytest
 from cluster import Cluster
@@ -11,8 +13,16 @@ from scripted_server import RUN_ID, ScriptedServer
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import state_checksum
-from loscar_core.protocol.messages import Goodbye, Heartbeat, LeaveReason, SnapshotKind, SnapshotRequest, WorkerReport
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.messages import (
+    Goodbye,
+    Heartbeat,
+    LeaveReason,
+    SnapshotChunk,
+    SnapshotKind,
+    SnapshotRequest,
+    WorkerReport,
+)
+from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import SteppedDown
 from loscar_core.server.phases.base import ServerPhase
@@ -171,3 +181,82 @@ def test_server_steps_down_for_a_later_term_once_it_has_no_workers() -> None:
     server.drop(1)
     server.hello(3, **later)
     assert len(server.logged(SteppedDown)) == 1
+
+
+def later_report(rounds: int, *peers: int) -> dict[str, Any]:
+    return replica_report(server_after_rounds(rounds, *peers, value=1.0))
+
+
+def server_with_checkpoint(rounds: int, *peers: int) -> ScriptedServer:
+    """Return a restarted server without members, whose checkpoint has `rounds` rounds of `peers`."""
+    *_, saved = server_after_rounds(rounds, *peers, value=1.0).machine.iter_saved_state()
+    server = ScriptedServer()
+    server.machine = ServerStateMachine(server.machine.config, server.machine.limits, RUN_ID, server.now, saved)
+    return server
+
+
+def test_later_replica_that_joins_during_the_upload_is_recovered() -> None:
+    run = RecoveryScenario(1)
+    run.reconnect(1)
+    run.server.tick(run.server.machine.limits.start_delay_s)
+    for peer in (2, 3):
+        run.server.hello(peer, **later_report(20, 2, 3))
+    run.send_snapshot(1)
+    assert run.server.machine.phase is ServerPhase.TRANSFERRING
+    assert run.server.received(2, SnapshotRequest)
+
+
+def test_later_replica_that_was_not_delivered_does_not_block_the_recovery() -> None:
+    run = RecoveryScenario(1)
+    server, later = run.server, later_report(20, 2)
+    run.reconnect(1)
+    server.hello(2, **later)
+    server.tick(server.machine.limits.recovery_timeout_s)
+    server.send(2, SnapshotChunk(SnapshotKind.REPLICA, 0, 8, bytes(32)))  # The header is missing.
+    server.hello(12, "w2", **later)
+    run.send_snapshot(1)
+    assert server.position == run.state.position
+
+
+def test_longer_branch_of_an_earlier_term_does_not_replace_the_recovered_run() -> None:
+    run = RecoveryScenario(1)
+    branch = {"position": Position(3, 6), "term_history": TermHistory(((1, 1), (3, 6)))}
+    run.reconnect(1, term=3, **branch)
+    run.server.tick(run.server.machine.limits.start_delay_s)
+    run.send_snapshot(1, **branch)
+    run.server.hello(2, **later_report(20, 2))
+    assert run.server.machine.phase is ServerPhase.SYNCING
+    assert run.server.position == Position(3, 6)
+
+
+def test_majority_that_is_behind_the_checkpoint_does_not_confirm_it() -> None:
+    server = server_with_checkpoint(10, 1, 2, 3)
+    for peer in (1, 2):
+        server.hello(peer, **later_report(5, 1, 2, 3))
+    assert server.round == 10
+    server.hello(3, **later_report(15, 1, 2, 3))
+    server.tick(server.machine.limits.recovery_timeout_s)
+    assert server.received(3, SnapshotRequest)
+
+
+@pytest.mark.parametrize("has_replica", [False, True], ids=["new worker", "worker with an earlier replica"])
+def test_server_returns_to_its_model_if_the_worker_that_was_ahead_is_lost(has_replica: bool) -> None:
+    server = server_with_checkpoint(10, 1, 2)
+    timeout_s = server.machine.limits.recovery_timeout_s
+    report = later_report(5, 1, 2) if has_replica else {}
+    server.hello(1, **report)
+    server.tick(timeout_s)
+    position = server.position
+    server.hello(2, **later_report(15, 1, 2))
+    assert server.machine.replica is None
+    server.drop(2)
+    server.hello(11, "w1", **report)
+    server.tick(server.now + timeout_s)
+    assert not server.received(11, SnapshotRequest)
+    assert server.position == position
+
+
+def test_server_keeps_no_lease_deadlines_for_workers_without_datasets() -> None:
+    server = ScriptedServer().start(1, 2)
+    server.drop(2)
+    assert not server.machine.data_dispatcher._reconnect_deadlines

@@ -45,7 +45,8 @@ class Recovery(PhaseHandler):
     Args:
         is_recovering: Whether the run already exists. Otherwise it starts on this server.
         checkpoint: This server's saved state, if any. It is used unless the workers hold a later state.
-        abandoned: The position of the model that this server has given up for a worker's replica, if any.
+        abandoned: The state that this server has given up for a worker's replica, if any. The run continues from it
+            if that replica is lost.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Recovery(PhaseHandler):
         *,
         is_recovering: bool = False,
         checkpoint: SavedState | None = None,
-        abandoned: Position | None = None,
+        abandoned: SavedState | None = None,
     ) -> None:
         super().__init__(server)
         self.is_recovering = is_recovering
@@ -65,6 +66,7 @@ class Recovery(PhaseHandler):
         self._transfer: IncomingWorkerSnapshot | None = None
         self._interrupted: IncomingWorkerSnapshot | None = None  # The last upload, if its stream has ended.
         self._donor_failed = False
+        self._faulty_donors: set[bytes] = set()  # Incarnations whose upload was invalid or overdue.
 
     def on_enter(self) -> None:
         for member in self.members.by_peer.values():
@@ -160,10 +162,11 @@ class Recovery(PhaseHandler):
         self._is_confirmed = False
         if not holders:
             all_joined = joins_ended if min_workers is None else len(self.members) >= min_workers
-            if saved is None and timed_out:
+            fallback = saved or self._abandoned
+            if fallback is None and timed_out:
                 self._restart_as_new_run()
-            elif saved is not None and self.members.by_peer and (all_joined or timed_out):
-                return self._resume_from(saved)
+            elif fallback is not None and self.members.by_peer and (timed_out or (all_joined and saved is not None)):
+                return self._resume_from(fallback)
             return None
 
         donor = self._choose_donor(holders)
@@ -174,34 +177,53 @@ class Recovery(PhaseHandler):
             return None
         if len(holders) == 1 and min_workers != 1 and not joins_ended:
             return None  # This worker may have been absent while others joined and trained.
+        if (own := saved or self._abandoned) is not None and self._is_behind(latest, own):
+            return self._resume_from(own)  # A majority for an earlier state does not confirm this one.
         self._is_confirmed = has_majority and num_current > 1
-        latest_state = latest.generation, latest.position
-        if saved is not None and (saved.config.generation, saved.replica.position) >= latest_state:
+        if saved is not None and (saved.config.generation, saved.replica.position) == (
+            latest.generation,
+            latest.position,
+        ):
             return self._resume_from(saved)
         majority = "" if has_majority else ", which is not a majority"
         self.server.log(f"recovering round {latest.position.round}, confirmed by {num_current} workers{majority}")
         self._request_snapshot(donor, SnapshotKind.REPLICA)
         return None
 
+    def _is_behind(self, hello: Hello, own: SavedState) -> bool:
+        """Return whether a worker's replica precedes this server's checkpoint, or the state that it has given up."""
+        position = own.replica.position
+        if (
+            own is self._abandoned
+            and hello.generation == own.config.generation
+            and hello.position.round > position.round
+        ):
+            return False  # The server gave up its later term for a replica with more rounds.
+        is_earlier = (hello.generation, hello.position) < (own.config.generation, position)
+        return is_earlier and not hello.is_from_another_start(own.config)
+
+    def _rank(self, hello: Hello) -> tuple[bool, int, Position]:
+        """Return a key that orders replicas from worst to best. Abandoned and diverged ones are a last resort."""
+        return not (self._is_abandoned(hello) or hello.has_diverged), hello.generation, hello.position
+
     def _choose_donor(self, holders: list[Member]) -> Member:
-        """Return a worker with the latest replica. Abandoned and diverged replicas are a last resort."""
+        """Return a worker with the best replica."""
         # A replica that was damaged in a worker's memory has a checksum of its own.
         num_copies = Counter(member.hello.vector_checksum for member in holders)
 
         def preference(member: Member) -> tuple[object, ...]:
             hello = member.hello
-            is_usable = not (self._is_abandoned(hello) or hello.has_diverged)
             is_fast = not hello.is_bandwidth_limited
             # A donor that has failed and reconnected has a later stream, so the others are asked first.
-            return is_usable, hello.generation, hello.position, num_copies[hello.vector_checksum], is_fast, -member.peer
+            return self._rank(hello), num_copies[hello.vector_checksum], is_fast, -member.peer
 
         return max(holders, key=preference)
 
     def _is_abandoned(self, hello: Hello) -> bool:
         """Return whether a worker's replica is an earlier or the last state of the model that this server gave up."""
-        last = self._abandoned
-        if last is None or hello.is_from_another_start(self.server.config):
+        if self._abandoned is None or hello.is_from_another_start(self.server.config):
             return False
+        last = self._abandoned.replica.position
         return hello.position.term == last.term and hello.position.round <= last.round
 
     def _count_current_workers(self, latest: Hello) -> int:
@@ -224,7 +246,8 @@ class Recovery(PhaseHandler):
         return sum(not hello.has_model_state or self._is_abandoned(hello) for hello in hellos)
 
     def _resume_from(self, saved: SavedState) -> Training:
-        self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
+        source = "the checkpoint" if saved is self._checkpoint else "this server's model"
+        self.server.log(f"resuming from {source} at round {saved.replica.position.round}")
         return self._run_from(saved)
 
     def _run_from(self, saved: SavedState) -> Training:
@@ -265,6 +288,7 @@ class Recovery(PhaseHandler):
         try:
             self._add_to_transfer(transfer, member, message)
         except LoscarError:
+            self._faulty_donors.add(member.incarnation)
             transfer.discard_values()  # The donor is at fault, so the server does not wait for its return.
             raise
         if transfer.mixes_models:
@@ -307,12 +331,27 @@ class Recovery(PhaseHandler):
         if self._transfer is None or not self._transfer.is_complete:
             return None
         replica, header = self._transfer.to_replica(), self._transfer.header
+        donor = self.members.by_peer[self._transfer.peer]
         if header is None:
-            donor = self.members.by_peer[self._transfer.peer]
             return Training(self.server, self._initial_state(replica, donor))
+        if self._has_better_donor(donor.hello):
+            self._transfer = None
+            self.server.enter_phase(ServerPhase.RECOVERING)
+            return None
         if self.limits.initial_model is not None:
             self.server.log("--init-from has no effect, since the run has begun already")
         return Training(self.server, replica, header.config, header.elapsed_s, is_confirmed=self._is_confirmed)
+
+    def _has_better_donor(self, chosen: Hello) -> bool:
+        """Return whether a worker with a better replica than `chosen` has joined during the upload.
+
+        Faulty donors do not count, because they could otherwise delay the recovery forever.
+        """
+        is_usable, generation, position = self._rank(chosen)
+        if self._is_confirmed:  # Repeating one round loses nothing (R7), and costs less than another upload.
+            position = replace(position, round=position.round + 1)
+        holders = (member for member in self._holders() if member.incarnation not in self._faulty_donors)
+        return any(self._rank(member.hello) > (is_usable, generation, position) for member in holders)
 
     def _initial_state(self, donated: GlobalModelReplica, donor: Member) -> GlobalModelReplica:
         """Return the run's initial state, and log its source and the workers whose weights it replaces."""
@@ -332,6 +371,7 @@ class Recovery(PhaseHandler):
         if self._transfer is not None and self.now >= self._transfer.deadline(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]
             self._transfer.mark_overdue()
+            self._faulty_donors.add(donor.incarnation)
             self.server.dismiss(donor, LeaveReason.LEASE_EXPIRED, "the worker did not send the requested model in time")
 
     def deadlines(self) -> Iterator[float | None]:
@@ -346,9 +386,9 @@ class Recovery(PhaseHandler):
             yield from self.server.future_deadlines(self.server.join_deadline())
 
     def finish(self, reason: str) -> None:
-        """End the run. The checkpoint's model becomes the final model; without a checkpoint there is none."""
-        if self._checkpoint is not None:
-            training = self._run_from(self._checkpoint)
+        """End the run. The checkpoint's model or the abandoned one becomes the final model, if there is one."""
+        if (saved := self._checkpoint or self._abandoned) is not None:
+            training = self._run_from(saved)
             self.server.handler = training
             training.finish(reason)
             return

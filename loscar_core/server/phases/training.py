@@ -103,6 +103,7 @@ class Training(PhaseHandler):
         )
         self.stragglers = StragglerTable(self.aggregator)
         self._catch_up = CatchUpSender(self.aggregator, self.clock, server.now)
+        self._recovered = run_config.generation, replica.position
         self._unconfirmed_until_s = -math.inf if is_confirmed else math.inf
         self._majority_ready_s: float | None = None  # Server time at which a majority was ready for round 1.
         self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
@@ -232,7 +233,11 @@ class Training(PhaseHandler):
         if hello.is_from_another_start(server.config):
             return server.config.start_id == server.own_start_id
         ours = server.config.generation, self.aggregator.replica.position.round
-        is_ahead = (hello.generation, hello.position.round) > ours
+        # A replica from before the recovered term is an abandoned branch, however many rounds it has.
+        is_ahead = (hello.generation, hello.position.round) > ours and (
+            hello.generation,
+            hello.position,
+        ) > self._recovered
         return (is_ahead or hello.position.term > server.terms.current) and not self.is_straggler_replica(hello)
 
     def advance(self) -> None:
