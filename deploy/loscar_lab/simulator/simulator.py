@@ -218,6 +218,10 @@ class Simulation:
 
     # --- Training -------------------------------------------------------------------------------------------
 
+    def _start_step(self, worker: SimulatedWorker) -> None:
+        """Schedule the end of a worker's next step. Benchmarks override this to change rates and speeds."""
+        self._events.call_later(worker.step_s, partial(self._end_step, worker))
+
     def _end_step(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
@@ -236,7 +240,7 @@ class Simulation:
         mixvr = worker.trainer.mixvr
         while session.advance_until_trainable():
             if mixvr is None or not mixvr.prepare_round(session.status):
-                self._events.call_later(worker.step_s, partial(self._end_step, worker))
+                self._start_step(worker)
                 return
             session.request_round()
         if not session.finished:
