@@ -103,6 +103,10 @@ class SimulationPlan:
         return replace(limits, sizes=sizes)
 
     def __post_init__(self) -> None:
+        for name in ("links", "step_s", "batch_sizes", "devices"):
+            values = getattr(self, name)
+            if values is not None and len(values) != self.workers:
+                raise ConfigError(f"{name} must have one entry for each of {self.workers} workers, got {len(values)}")
         if min(self.step_s) <= 0:
             raise ConfigError("--step-time must be positive in a simulation")
 
