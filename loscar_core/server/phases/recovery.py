@@ -246,8 +246,10 @@ class Recovery(PhaseHandler):
         return sum(not hello.has_model_state or self._is_abandoned(hello) for hello in hellos)
 
     def _resume_from(self, saved: SavedState) -> Training:
-        source = "the checkpoint" if saved is self._checkpoint else "this server's model"
-        self.server.log(f"resuming from {source} at round {saved.replica.position.round}")
+        if saved is self._checkpoint:
+            self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
+        else:
+            self.server.log(f"returning to this server's model at round {saved.replica.position.round}")
         return self._run_from(saved)
 
     def _run_from(self, saved: SavedState) -> Training:
