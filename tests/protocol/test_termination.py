@@ -57,7 +57,7 @@ def test_final_rounds_cover_the_entire_model(
     plans = [e.plan for e in run.events if isinstance(e, fx.RoundCommitted)]
     assert [p.kind for p in plans] == [RoundKind.TRAIN] * 6 + [RoundKind.FINAL] * rounds
     assert {p.wire_dtype for p in plans[6:]} == {final_dtype}
-    assert np.concatenate([p.indices(0, 40) for p in plans[6:]]).size == 40
+    assert np.concatenate([np.arange(40)[p.indexer(0, 40)] for p in plans[6:]]).size == 40
     assert [w.steps for w in run.workers] == steps
     assert len({w.live.tobytes() for w in run.workers}) == 1
     np.testing.assert_array_equal(run.workers[0].live, run.workers[0].engine.replica.vector)
