@@ -24,8 +24,7 @@ import numpy as np
 
 from benchmarks import _bench
 from benchmarks._echo import measure_echo
-from loscar_lab.loadtest.runner import message_sizes
-from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
+from loscar_core.protocol.buckets import make_buckets
 from loscar_proto.system import event_loops
 
 WORKERS = (4, 16, 64, 256)
@@ -50,7 +49,7 @@ def measure(workers: int, rounds: int, *extra_flags: str) -> dict[str, Any]:
 
 def with_echo_baseline(result: dict[str, Any]) -> dict[str, Any]:
     """Add the CPU time of a gRPC echo server that receives the messages of a load test at the same rate."""
-    sizes = [4 * length for _, _, length in message_sizes(result["coordinates"], MAX_MESSAGE_BYTES)]
+    sizes = [4 * bucket.size for bucket in make_buckets(result["coordinates"])]
     round_s = result["seconds"] / result["rounds"]
     echo_ms = 1e3 * event_loops.run(measure_echo(result["workers"], sizes, result["rounds"], round_s))
     ratio = result["server_cpu_ms_per_contribution"] / echo_ms

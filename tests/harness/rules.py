@@ -46,7 +46,7 @@ def commit_by_bucket(patch: pytest.MonkeyPatch) -> RandomSchedule:
         if not isinstance(message, AggregateChunk) or current is None or self.snapshot is not None:
             return effects
         bucket = current.buckets[message.bucket]
-        if bucket.is_buffer or current.filled[bucket.index] < bucket.size:
+        if bucket.is_buffer or bucket.index not in current.received:
             return effects
         indices = as_indices(current.indexer)[bucket.start : bucket.stop]
         old = self.replica.vector[indices].copy()

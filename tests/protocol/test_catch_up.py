@@ -17,7 +17,7 @@ from loscar_core.protocol.blocks import Block, count_values
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, Contribution, SnapshotChunk
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
 from loscar_core.server.membership.member import MemberState
@@ -129,7 +129,7 @@ def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
                 if isinstance(effect, SendMessage):
                     server.send(peer, effect.message)
                 elif isinstance(effect, RoundOpened) and engine is regular:
-                    values = np.sin(effect.indices + server.round, dtype=np.float32)
+                    values = np.sin(as_indices(effect.indexer) + server.round, dtype=np.float32)
                     waiting.extend(
                         engine.make_contribution(effect, values, np.full(3, server.round, np.float32), 1, 0) or ()
                     )

@@ -423,7 +423,7 @@ class MeteredRun:
         opened, self.opened = dict(self.opened), {}
         self.up, self.down, self.commit = {}, {}, 0
         rng = np.random.default_rng(len(opened))
-        values = rng.normal(size=opened[0].indices.size).astype(np.float32)
+        values = rng.normal(size=opened[0].size).astype(np.float32)
         for slot, engine in enumerate(self.engines):
             steps, buffers = LATE + slot, engine.replica.buffers + np.float32(1)
             messages = engine.make_contribution(opened[slot], values, buffers, steps, steps)
