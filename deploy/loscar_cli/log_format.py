@@ -77,7 +77,8 @@ class WarningRelay(logging.Handler):
         self._deliver: Callable[[str], None] = self._pending.append
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._deliver(record.getMessage())
+        if not getattr(record, "is_temporary", False):  # The status lists such a problem only while it lasts.
+            self._deliver(record.getMessage())
 
     def connect(self, deliver: Callable[[str], None]) -> None:
         self._deliver = deliver

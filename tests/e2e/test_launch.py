@@ -234,7 +234,7 @@ def test_edited_script_starts_a_new_run_that_waiting_workers_cannot_join(desktop
         script.write("print('edited')\n")
     edited = start_slowly(desktop)
     assert "Not resuming run-1, because train.py has changed" in edited.err
-    assert join.wait(WAIT_S) != 0
+    join.wait_for_output("To join the new run, press Ctrl+C", WAIT_S)
     desktop.slow.unlink()
     expect_success(edited)
     assert len(desktop.result()["computed"]) == 2 * STEPS

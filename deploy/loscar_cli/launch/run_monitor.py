@@ -40,6 +40,7 @@ class RunMonitor:
         self.status = status
         self.own_names: list[str] = []
         self._client = client
+        self._has_seen_other_run = False
         self._log = ProgressLog()
 
     @property
@@ -53,7 +54,14 @@ class RunMonitor:
         except LoscarError:
             await self._client.close()
             return
-        if status.run_id == self.status.run_id or not self.is_finished:  # The next run may have begun by now.
+        if status.run_id != self.status.run_id and self.status.elapsed_s >= 0:
+            if not (self.is_finished or self._has_seen_other_run):
+                self._has_seen_other_run = True
+                announce(
+                    f"warning: the server now has run {status.run_name}, and this machine waits for run "
+                    f"{self.status.run_name}. To join the new run, press Ctrl+C and run this command again."
+                )
+        else:
             self.status = status
             own_events = tuple(f"{name} {event}" for name in self.own_names for event in ("joined", "left"))
             announce(*(line for line in self._log.update(status) if not line.startswith(own_events)))

@@ -153,7 +153,7 @@ class TunnelListener:
                 self.warnings = ()
             except asyncio.TimeoutError:
                 if not self.warnings:
-                    log.warning("%s", warning)
+                    log.warning("%s", warning, extra={"is_temporary": True})
                 self.warnings = (warning,)
             await asyncio.sleep(TIMEOUT_S)
 
