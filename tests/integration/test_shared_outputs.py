@@ -122,10 +122,11 @@ def test_trainers_with_one_directory_save_and_resume_separately(
         return {directory: name for name, directory in found}
 
     saved = run_two("start", "saved")
-    assert saved.keys() == {"output", "_worker-2"}
+    (second,) = saved.keys() - {"output"}  # `loscar join` names its workers after the host.
+    assert second.startswith("_worker-") if is_attached else second == "_worker-2"
     checkpoint = "checkpoint-3/optimizer.pt" if library == "huggingface" else "last.ckpt"
     assert (output / checkpoint).exists()
-    assert (output / "_worker-2" / checkpoint).exists()
+    assert (output / second / checkpoint).exists()
     assert run_two("resume", "resumed") == saved
 
 

@@ -416,6 +416,7 @@ class Session:
     def _count_step(self) -> None:
         loss = self._backward_losses.pop_loss()
         is_needed = self.steps > self._reported_loss_step + 1  # Some loops report only rarely.
+        is_needed &= self.steps > 0 or not self._step_counter.began_within_step
         if loss is not None and is_needed and not self._step_counter.is_step_skipped and not self.finished:
             stats = self._servers.stats
             stats.losses.add(loss if stats.loss_factor == 1 else loss * stats.loss_factor)

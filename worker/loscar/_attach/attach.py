@@ -232,6 +232,7 @@ class AttachContext(DeferredSession):
             for p in frozen:
                 p.requires_grad_(False)
         log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
+        session.internals.step_counter.began_within_step = True
         servers = session.internals.servers
         # In a run that splits the work, the batches must be equal, and a worker may finish before the last step.
         if servers is not None and not servers.status.splits_work:

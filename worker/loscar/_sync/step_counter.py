@@ -36,6 +36,7 @@ class StepCounter:
         self.optimizer: Optimizer | None = None
         self.is_step_skipped = False
         self.keeps_edits = False
+        self.began_within_step = False  # If so, the first step has passes whose losses the session has not seen.
         self.thread_id = threading.get_ident()
         self._constraints = flat_model.constraints
         self._shadow_weights = flat_model.shadow_weights
