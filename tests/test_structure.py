@@ -14,6 +14,7 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import fields
 from pathlib import Path
 
 import psutil
@@ -22,6 +23,7 @@ from paths import ROOT
 from processes import alive
 
 from loscar_core.errors import LoscarError, all_errors
+from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_proto import _generated
 
 PACKAGES = {
@@ -41,6 +43,15 @@ def modules(package: str) -> list[Path]:
     return sorted(PACKAGES[package].rglob("*.py"))
 
 
+def test_state_machines_leave_cuts_and_fragments_to_the_transport() -> None:
+    """The codecs are exempt, because they cut payloads into blocks."""
+    words = re.compile(r"(?<![a-z])(cut|fragment|receipt)s?(?![a-z])", re.IGNORECASE)
+    paths = [path for path in modules("loscar_core") if path.parent.name != "compression"]
+    assert [path.name for path in paths if words.search(path.read_text())] == []
+    for message in (Contribution, AggregateChunk):
+        assert "offset" not in {field.name for field in fields(message)}, "one message holds a whole bucket"
+
+
 REPLACED = re.compile(
     r"""setattr\(\s*(?:[\w.]+,\s*)?"(?:[\w.]+\.)?([A-Z][A-Z0-9_]+)"  # monkeypatched
     | ^\s*[\w., ]*\w\.([A-Z][A-Z0-9_]+)\b[\w., ]*\s[-+*/|]?=\s  # assigned directly""",
@@ -54,6 +65,7 @@ def test_constants_of_other_modules_are_not_patched() -> None:
     Durations may be patched, and so may the listed constants, which only their own module reads.
     """
     allowed = {
+        "MAX_ASSEMBLED_BYTES",
         "MIN_FREE_DISK_BYTES",
         "MIN_INCLUSION_TABLE_CAPACITY",
         "MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL",
@@ -187,8 +199,8 @@ def test_core_works_without_torch_and_grpc() -> None:
 import importlib, sys
 for name in {names!r}:
     importlib.import_module(name)
-from loscar_core.selection.selectors import SelectionKind, select
-assert select(SelectionKind.SWEEP, 0, 1, 100, 10).size == 10
+from loscar_core.selection.selectors import SelectionKind, select_indexer
+assert select_indexer(SelectionKind.SWEEP, 0, 1, 100, 10).size == 10
 assert "asyncio" not in sys.modules
 """
     python(code, {*GRPC, *TORCH, "uvloop", "rich", "safetensors"})

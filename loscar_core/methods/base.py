@@ -17,8 +17,8 @@ from urllib.parse import quote, unquote
 
 from loscar_core.compression.codecs import Floats
 from loscar_core.errors import ConfigError
-from loscar_core.methods.merge import Merge, MergeKind
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
+from loscar_core.methods.merge import Merge
+from loscar_core.selection.selectors import SelectionKind
 
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
@@ -76,11 +76,10 @@ class Method:
         name: Name on the command line. It is set to `package.module:Class` for a custom method.
         fixed: Run settings that the user cannot change, such as `{"overlap_steps": 0}`.
         defaults: Run settings that apply unless the user gives them, such as `{"density": 1.0}`.
+        syncs_explicitly: If True, a worker contributes only when its loop calls `Session.sync`, and to the final round.
         ignores_catch_up: If True, a worker that catches up on missed rounds leaves its local parameters unchanged.
         requires_shared_selection: The reason why all workers must select the same coordinates, which rules out top-k
             selection; empty if they need not. It continues the sentence "method NAME, which …".
-        elementwise: Whether `merge` treats each coordinate independently, so that it may be called on slices of a round
-            to save memory. Subclasses do not inherit this flag.
         option_aliases: Field name for each option whose name is a Python keyword, such as `{"lambda": "push"}`.
 
     Raises:
@@ -109,14 +108,12 @@ class Method:
     name: ClassVar[str]
     fixed: ClassVar[Mapping[str, Any]] = {}
     defaults: ClassVar[Mapping[str, Any]] = {}
+    syncs_explicitly: ClassVar[bool] = False
     ignores_catch_up: ClassVar[bool] = False
     requires_shared_selection: ClassVar[str] = ""
-    elementwise: ClassVar[bool] = False
     option_aliases: ClassVar[Mapping[str, str]] = {}
 
     def __init_subclass__(cls) -> None:
-        # A subclass may override `merge` with one that needs all coordinates at once.
-        cls.elementwise = vars(cls).get("elementwise", False)
         if not cls.__module__.startswith(__package__):
             cls.name = f"{cls.__module__}:{cls.__qualname__}"
 
@@ -140,19 +137,6 @@ class Method:
     def requires_run_length(self) -> bool:
         """Whether the method needs the completed fraction of the run, so that the run must have a known end."""
         return False
-
-    @property
-    def uses_merge(self) -> bool:
-        """Whether the `--merge` option (delay-corrected or overwrite) applies to this method."""
-        return False
-
-    def with_merge(self, kind: MergeKind) -> Method:
-        """Return the method configured with the run's `--merge` option, or unchanged if it does not use that option."""
-        return self
-
-    def required_config(self) -> Mapping[str, Any]:
-        """Return the run settings that the user cannot change: `fixed`, and any that follow from the options."""
-        return self.fixed
 
     @classmethod
     def options(cls) -> dict[str, MethodOption]:
@@ -249,22 +233,16 @@ def apply_method_config(method: Method, values: Mapping[str, Any], user_specifie
         ConfigError: If the user's settings conflict with the method, or if the method needs a run with a known end.
     """
     settings = {**values, **{name: value for name, value in method.defaults.items() if name not in user_specified}}
-    for name, value in method.required_config().items():
+    for name, value in method.fixed.items():
         if name in user_specified and values[name] != value:
-            option, shown = name.replace("_", "-"), "auto" if values[name] is None else _enum_value(values[name])
-            raise ConfigError(f"--{option} {shown} is not {method.name}, which has {_enum_value(value)}: leave it out")
+            given, required = ("auto" if v is None else _enum_value(v) for v in (values[name], value))
+            option = name.replace("_", "-")
+            raise ConfigError(f"--{option} {given} is not {method.name}, which has {required}: leave it out")
         settings[name] = value
-    if "merge" in user_specified and not method.uses_merge:
+    if "merge" in user_specified and method.name != "loscar":
         raise ConfigError(f"--merge is a setting of --method loscar: {method.name} has a merge of its own")
     if method.requires_run_length and all(settings.get(name) is None for name in ("rounds", "duration_s", "max_steps")):
         raise ConfigError(f"method {method.name} needs to know the run's end: give --rounds, --duration or --max-steps")
-    require_selection(method, settings.get("selection"))
+    if settings.get("selection") is SelectionKind.TOPK and method.requires_shared_selection:
+        raise ConfigError(f"--selection topk is not for method {method.name}, which {method.requires_shared_selection}")
     return settings
-
-
-def require_selection(method: Method, selection: SelectionKind | None) -> None:
-    """Raise ConfigError if the method does not work with this way of selecting the coordinates to send."""
-    if selection in TOP_K_SELECTIONS and method.requires_shared_selection:
-        raise ConfigError(
-            f"--selection {selection.value} is not for method {method.name}, which {method.requires_shared_selection}"
-        )

@@ -10,21 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 from typing_extensions import Self
 
 from loscar_core.compression.checksum import crc32
+from loscar_core.compression.codecs import Floats as Floats
+from loscar_core.compression.codecs import as_bytes as as_bytes
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import SnapshotHeader
 from loscar_core.protocol.round_plan import HistoryEntry, RoundHistory, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.selection.selectors import Indexer, Indices, SelectionKind, as_indices
-
-Floats = NDArray[np.float32]
+from loscar_core.selection.selectors import Indexer, as_indices
 
 MAX_UNSUMMED_DIGEST_VALUES = 1 << 16
 """Size of the largest round whose values enter the digest individually."""
@@ -59,12 +57,6 @@ def read_only_view(values: Floats) -> Floats:
     view: Floats = values.view()
     view.flags.writeable = False
     return view
-
-
-def as_bytes(values: NDArray[Any]) -> memoryview:
-    """Return the bytes of an array. They are copied only if the array is not contiguous."""
-    # An empty memoryview cannot be cast.
-    return np.ascontiguousarray(values).data.cast("B") if values.size else memoryview(b"")
 
 
 @dataclass
@@ -143,13 +135,9 @@ class GlobalModelReplica:
         duplicate.history.entries.extend(self.history.entries)
         return duplicate
 
-    def gather(self, plan: RoundPlan, indices: Indexer, start: int, stop: int) -> Floats:
-        """Return the parameters at the coordinates `indices[start:stop]` of a round. The result may be a view."""
-        if isinstance(indices, slice):
-            return self.vector[indices][start:stop]
-        if plan.selection is SelectionKind.ALL:
-            return self.vector[start:stop]
-        return self.vector.take(indices[start:stop])
+    def gather(self, indexer: Indexer) -> Floats:
+        """Return the parameters at the coordinates `indexer`: a view for a slice, and otherwise a copy."""
+        return self.vector[indexer] if isinstance(indexer, slice) else self.vector.take(indexer)
 
     def commit(
         self,
@@ -167,7 +155,7 @@ class GlobalModelReplica:
 
         Args:
             plan: Plan of the round, which must directly follow `position.round`.
-            indices: The round's coordinates. They are ignored for a dense round.
+            indices: The round's coordinates.
             values: New float32 values of those coordinates.
             buffers: New buffer vector, which is not copied, or None if the buffers are unchanged.
             digest: Result of `next_digest` for this round.
@@ -176,10 +164,7 @@ class GlobalModelReplica:
         """
         if plan.round != self.position.round + 1:
             raise AssertionError(f"round {plan.round} committed on top of {self.position}")
-        if plan.selection is SelectionKind.ALL:
-            self.vector[:] = values
-        else:
-            self.vector[indices] = values
+        self.vector[indices] = values
         if buffers is not None and buffers.size:
             self.buffers = buffers
         self.digest = digest
@@ -199,16 +184,6 @@ class GlobalModelReplica:
             return self.position.round > 0 or self.position == position
         return position.round <= self.position.round and self.term_history.term_of(position.round) == position.term
 
-    def descends_from(self, position: Position, digest: int) -> bool:
-        """Return whether this model is, or once was, at `position` with the checksum `digest`.
-
-        If the history no longer has the digest of that position, only the term of its round is compared.
-        """
-        known_digest = self.digest_at_position(position)
-        if known_digest is not None:
-            return known_digest == digest
-        return position.round < self.position.round and self.term_history.term_of(position.round) == position.term
-
     def next_digest(self, plan: RoundPlan, indexer: Indexer, values: Floats, buffers: Floats | None) -> int:
         """Return the model's chained checksum after a round writes `values` at the coordinates `indexer`.
 
@@ -225,13 +200,9 @@ class GlobalModelReplica:
         digest = crc32(as_bytes(values), digest)
         return digest if buffers is None else crc32(as_bytes(buffers), digest)
 
-    def snapshot_values(self, indices: Indices | None, start: int, stop: int) -> Floats:
-        """Return values [start, stop) of a download: the parameters at `indices` (all if None), then the buffers."""
-        size = self.vector.size if indices is None else indices.size
-        pieces = []
-        if start < size:
-            end = min(stop, size)
-            pieces.append(self.vector[start:end] if indices is None else self.vector.take(indices[start:end]))
-        if stop > size:
-            pieces.append(self.buffers[max(start, size) - size : stop - size])
-        return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+    def snapshot_values(self, start: int, stop: int) -> Floats:
+        """Return the values [start, stop) of the parameters followed by the buffers. The result may be a view."""
+        size = self.vector.size
+        if stop <= size:
+            return self.vector[start:stop]
+        return np.concatenate([self.vector[start:], self.buffers[max(0, start - size) : stop - size]])

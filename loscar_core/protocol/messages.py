@@ -18,8 +18,7 @@ from loscar_core.compression.lossless import pack, unpack
 from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchReport
 from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
-from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
+from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.model_layout import Layout
@@ -71,7 +70,7 @@ class SnapshotKind(IntEnum):
     INITIAL_MODEL = 0
     """Worker to server: the model that the run starts from."""
     CATCH_UP = 1
-    """Server to worker: the global model, or the coordinates of it that changed while the worker was away."""
+    """Server to worker: the blocks of the global model that the worker lacks."""
     REPLICA = 2
     """Worker to server: the worker's replica of the global model, from which a restarted server recovers."""
 
@@ -88,21 +87,17 @@ NUM_RECENT_ROUNDS = MAX_FINAL_ROUNDS
 
 @dataclass(frozen=True, slots=True)
 class PartialSnapshot:
-    """Describes the prefix of a catch-up that a worker received before its stream broke.
+    """Describes the blocks that a worker holds of an interrupted catch-up.
 
     Attributes:
-        position: Term and round of that model, advanced by the rounds that were committed during the transfer.
-        digest: Checksum of the model after that round.
-        filled: Number of values received, counted from the first. For a replay, the number of complete rounds.
-        sparse: Whether the catch-up had only the values of the missed rounds.
-        replay: Whether the catch-up replayed the missed rounds.
+        position: Term and round of the global model that these blocks belong to.
+        digest: Checksum of that model.
+        stale: The blocks that the worker does not hold.
     """
 
     position: Position
     digest: int
-    filled: int
-    sparse: bool = False
-    replay: bool = False
+    stale: Blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,16 +119,8 @@ class Hello:
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
         partial_snapshot: The snapshot transfer that was interrupted when the last stream broke, if any.
         shard: The shard that the worker expects this server to be.
-        secret: Proves that the worker owns its incarnation. Without one, any process can claim the incarnation and
-            name.
-        previous_checksum: `vector_checksum` before the replica's last round, or None if unknown.
         config: The run's configuration as the worker knows it; None if it has no replica.
-        elapsed_s: Run time in seconds as the worker knows it.
-        inclusion: The last update that the global model includes from each process of this worker.
-        uses_receipts: Whether both sides of the stream send `Receipt` messages.
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
-        was_cut: Whether the worker's previous stream to this server broke, and this is its next attempt. The server
-            then expects further cuts, such as those of a proxy that limits the size or age of a stream.
     """
 
     protocol_version: int
@@ -152,23 +139,27 @@ class Hello:
     any_run: bool = False
     partial_snapshot: PartialSnapshot | None = None
     shard: Shard = Shard()
-    secret: bytes = b""
-    previous_checksum: int | None = None
     config: RunConfig | None = None
-    elapsed_s: float = 0.0
-    inclusion: dict[bytes, InclusionEntry] = field(default_factory=dict)
-    uses_receipts: bool = False
     is_bandwidth_limited: bool = False
-    was_cut: bool = False
 
     @property
     def has_model_state(self) -> bool:
         """Whether the worker has a copy of the run's global model, even if that is only the initial model."""
         return self.position.term > 0 and self.digest != 0
 
-    def is_from_before_restart(self, config: RunConfig) -> bool:
-        """Return whether the worker's state is from before the run was last rolled back or continued past its end."""
-        return self.config is not None and self.config.generation < config.generation
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the worker knows that its replica differs from the global model, which it marks in its digest."""
+        return bool(self.recent_rounds) and self.recent_rounds[-1].digest != self.digest
+
+    @property
+    def generation(self) -> int:
+        """The `RunConfig.generation` of the worker's replica."""
+        return 0 if self.config is None else self.config.generation
+
+    def is_from_another_start(self, config: RunConfig) -> bool:
+        """Return whether the worker's replica has rounds of a run that shares only its name with that of `config`."""
+        return self.position.round > 0 and self.config is not None and self.config.start_id != config.start_id
 
     def without_state(self) -> Hello:
         """Return this hello as if the worker had no replica, but still knew the run's term."""
@@ -192,23 +183,20 @@ LOSS_WINDOW_STEPS = 16
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """One chunk of a worker's update for a round.
+    """One bucket of a worker's update for a round.
 
-    The counts of steps and samples are set only in the first chunk of bucket 0. `indices`, `base` and `total` are set
-    only in top-k rounds.
+    The counts of steps and samples are set only in bucket 0. `indices` and `count` are set only in top-k rounds.
 
     Attributes:
-        term: Term of the server that the chunk is meant for. A server ignores chunks of earlier terms.
+        term: Term of the server that the message is meant for. A server ignores messages of earlier terms.
         round: Number of the round.
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
-        offset: Position of the chunk's first value in the bucket.
         values: Values in the round's wire dtype, or float32 for buffers.
         checksum: `RoundPlan.checksum` as the worker computed it.
         local_steps: Optimizer steps since the worker's previous contribution.
         overlap_steps: Optimizer steps between the previous contribution and its merge.
-        indices: compressed coordinates of the values.
-        base: Coordinate to which `indices` are relative.
-        total: Number of values in all chunks of the bucket.
+        indices: Compressed coordinates of the values, relative to the start of the bucket.
+        count: Number of values.
         total_steps: The worker's step count when it copied the values.
         update_steps: Steps that the update contains, that is, since a round last included these coordinates.
         samples_per_step: Samples or tokens in one of the worker's recent steps; 0 if unknown.
@@ -221,14 +209,12 @@ class Contribution:
     term: int
     round: int
     bucket: int
-    offset: int
     values: Payload
     checksum: int
     local_steps: int = 0
     overlap_steps: int = 0
     indices: bytes = b""
-    base: int = 0
-    total: int = 0
+    count: int = 0
     total_steps: int = 0
     update_steps: int = 0
     samples_per_step: int = 0
@@ -292,6 +278,7 @@ class WorkerReport:
         overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
         device: Device that holds the model, for display: "cpu" or the name of a GPU. Empty if unknown.
         batch_fingerprint: A 64-bit hash of the worker's first batches, or 0 if it is unknown.
+        final_mask_fingerprint: A hash of the weights that the loop has zeroed in the final model, or 0 for none.
         step_offset: The run's step count in the worker's local model, minus `steps`.
         work: What the worker has trained, if it measures that.
     """
@@ -310,6 +297,7 @@ class WorkerReport:
     overhead_s: float = 0.0
     device: str = ""
     batch_fingerprint: int = 0
+    final_mask_fingerprint: int = 0
     step_offset: int = 0
     work: WorkReport | None = None
 
@@ -373,24 +361,6 @@ class SnapshotChunk:
         """Return the values [start, stop) of this uncompressed chunk as a chunk that shares its memory."""
         values = memoryview(self.values)[4 * start : None if stop is None else 4 * stop]
         return replace(self, offset=self.offset + start, values=values)
-
-    def split(self, max_bytes: int) -> list[SnapshotChunk]:
-        """Return this uncompressed chunk as chunks with at most `max_bytes` of values each, which share its memory."""
-        step = max_bytes // 4
-        return [self.slice(start, start + step) for start in range(0, len(self.values) // 4, step)]
-
-
-@dataclass(frozen=True, slots=True)
-class Receipt:
-    """Confirms the messages that have arrived on a stream, for flow control. It is sent in either direction.
-
-    Attributes:
-        received_bytes: Total serialized size of all messages up to and including some message.
-        timestamp_ns: Time at which that message was accepted, on a monotonic clock of the receiver.
-    """
-
-    received_bytes: int
-    timestamp_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -459,17 +429,7 @@ class SnapshotHeader:
 
 
 WorkerMessage = (
-    Hello
-    | Contribution
-    | Heartbeat
-    | SnapshotChunk
-    | Ready
-    | ResyncRequest
-    | StopRun
-    | Leave
-    | SnapshotHeader
-    | AllReduceChunk
-    | Receipt
+    Hello | Contribution | Heartbeat | SnapshotChunk | Ready | ResyncRequest | StopRun | Leave | SnapshotHeader
 )
 
 
@@ -524,44 +484,44 @@ class SnapshotRequest:
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """Announces the values that update a worker's replica of the global model. `SnapshotChunk` messages follow.
+    """Announces what brings a worker's replica up to date: first replayed rounds, then the stale blocks.
 
-    Rounds that are committed during the transfer are sent as usual.
+    Rounds that are committed meanwhile are sent as usual.
 
     Attributes:
         position: Term and round of the server's replica.
         digest: Chained checksum of the server's replica.
         term_history: Term history of the server's replica.
-        base_round: Last round that the two replicas have in common.
-        plans: Plans of the missed rounds, whose coordinates follow. If empty and not `full`, the worker is up to date.
-        full: Whether the complete model follows.
         inclusion: The last update that the model includes from each worker process, by incarnation.
         recent_rounds: The server's last committed rounds, oldest first.
         members: Number of members of the last committed round.
-        resume_offset: Number of values, or of replayed rounds, that the worker keeps from an interrupted transfer. With
-            `full`, the kept parameters that `plans` changed are sent first, and then the rest of the model.
-        buffers: Without `full`, the number of leading buffer values that follow. The others are unchanged.
+        steps: The run's step count in the server's replica.
+        base_round: Last round that the two replicas have in common.
         residual_lost_round: Last round whose error-feedback residual was lost because a server recovered from a
             worker's replica; 0 if none was. A straggler's update that was applied before then survives only on the
             coordinates that a round up to this one covered.
-        replay: Whether the `AggregateChunk` messages of the rounds in `plans` follow, in place of values.
-        steps: The run's step count in the server's replica.
+        resumes: Whether the catch-up builds on the worker's interrupted catch-up, rather than on its replica.
+        num_replayed: Number of rounds, the last of `recent_rounds`, whose `AggregateChunk` messages follow.
+        stale: The blocks whose values follow in `SnapshotChunk` messages.
     """
 
     position: Position
     digest: int
     term_history: TermHistory
-    base_round: int
-    plans: tuple[RoundPlan, ...]
-    full: bool
     inclusion: dict[bytes, InclusionEntry]
     recent_rounds: tuple[HistoryEntry, ...]
     members: int
-    resume_offset: int = 0
-    buffers: int = 0
-    residual_lost_round: int = 0
-    replay: bool = False
     steps: int = 0
+    base_round: int = 0
+    residual_lost_round: int = 0
+    resumes: bool = False
+    num_replayed: int = 0
+    stale: Blocks = ()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the worker's replica already has the values of the global model."""
+        return not (self.resumes or self.num_replayed or self.stale)
 
 
 @dataclass(frozen=True, slots=True)
@@ -572,13 +532,11 @@ class OpenRound:
         plan: Plan of the open round.
         elapsed_s: Run time in seconds.
         pause_ms: Milliseconds from the opening of a round until the workers contribute.
-        resend_from: For each bucket, the offset from which the worker resends its contribution; empty to resend all.
     """
 
     plan: RoundPlan
     elapsed_s: float
     pause_ms: int = 0
-    resend_from: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -598,27 +556,23 @@ class RosterChange:
 
 @dataclass(frozen=True, slots=True)
 class AggregateChunk:
-    """One chunk of a round's aggregate: the update of the global model, or the new values of the buffers.
+    """One bucket of a round's aggregate: the update of the global model, or the new values of the buffers.
 
     Attributes:
         round: Number of the round.
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
-        offset: Position of the chunk's first value in the bucket.
         values: Encoded values. They are empty for unchanged buffers, and for a bucket that a snapshot will cover.
-        included: Bitmap of the workers whose contributions the bucket includes. Only its first chunk has it.
+        included: Bitmap of the workers whose contributions the bucket includes.
         indices: In a top-k round, the compressed coordinates of the values.
-        base: In a top-k round, the coordinate to which `indices` are relative.
-        total: In a top-k round, the number of values in all chunks of the bucket.
+        count: In a top-k round, the number of values.
     """
 
     round: int
     bucket: int
-    offset: int
     values: Payload
     included: bytes = b""
     indices: bytes = b""
-    base: int = 0
-    total: int = 0
+    count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -704,6 +658,4 @@ ServerMessage = (
     | LogMessage
     | Goodbye
     | SnapshotChunk
-    | AllReduceResult
-    | Receipt
 )

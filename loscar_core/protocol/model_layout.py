@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE
 from loscar_core.errors import ConfigError, MetadataMismatchError, ModelMismatchError
+from loscar_core.methods.mixvr import STATE_BUFFERS
 
 MAX_NUM_PARAMETERS = 1 << 40
 """Largest supported number of parameters. The selection algorithms are specified up to this size."""
@@ -90,7 +91,7 @@ class TensorSpec:
         return (self.name, *self.aliases) if self.persistent else self.aliases
 
     def slice(self, start: int, stop: int) -> TensorSpec:
-        """Return the values [start, stop) as a flat tensor, with a name like `weight[0:100 of 20x10]` if it is cut."""
+        """Return the values [start, stop) as a flat tensor, with a name like `weight[0:100 of 20x10]` for a part."""
         if stop - start == self.size:
             return self
         shape = "x".join(map(str, self.shape))
@@ -154,6 +155,10 @@ class Layout:
     def num_parameters(self) -> int:
         """Number of values in the parameter vector."""
         return sum(tensor.size for tensor in self.parameters)
+
+    @property
+    def has_mixvr_state(self) -> bool:
+        return any(spec.name.endswith(STATE_BUFFERS) for spec in self.buffers)
 
     @cached_property
     def buffer_size(self) -> int:

@@ -1,10 +1,9 @@
-"""Finds workers whose data wastes their work, by comparing the fingerprints of their first batches."""
+"""Finds workers that waste their work, by comparing the fingerprints of their first batches and final masks."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from loscar_core.protocol.messages import LogMessage
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.phases.base import ServerState
 
@@ -28,9 +27,23 @@ def warn_about_batches(server: ServerState, member: Member) -> None:
     )
     unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
     if unwarned:
+        server.warn(text, *unwarned)
+
+
+def warn_about_final_masks(server: ServerState, member: Member) -> None:
+    """Warn if the loop of `member` has zeroed other weights of the final model than another worker's loop."""
+    masks = server.final_masks
+    fingerprint = member.stats.report.final_mask_fingerprint
+    if len(masks) > 1 or fingerprint in masks:
+        return
+    masks[fingerprint] = member.name
+    if len(masks) > 1:
+        text = (
+            f"workers {' and '.join(masks.values())} end with different models, because their loops mask the "
+            "weights differently after each step, as AdaLoRA does. They also undo each other's training: use the same "
+            "mask on all workers"
+        )
         server.warn(text)
-    for recipient in unwarned:
-        server.send(recipient, LogMessage(text))
 
 
 def _list_names(members: Sequence[Member]) -> str:

@@ -10,7 +10,7 @@ The name of a field gives its unit: `_s` is seconds, `_ago_s` is seconds since a
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
@@ -167,15 +167,6 @@ class RejectionStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AllReduceStatus:
-    """An all-reduce that is waiting for tensors."""
-
-    label: str = status_field("", "Label of the all-reduce; tensors with the same label are averaged together.")
-    offered: int = status_field(0, "Number of tensors that were received.")
-    missing: int = status_field(0, "Number of workers that have not sent their tensor.")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RunStatus:
     """Status of a run, as seen by its server."""
 
@@ -263,7 +254,6 @@ class RunStatus:
     departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 departures, oldest first.")
     rejection_counts: dict[str, int] = status_field({}, "Number of rejected streams and calls, by error class.")
     rejections: tuple[RejectionStatus, ...] = status_field((), "Rejections by peer and error class, latest first.")
-    all_reduces: tuple[AllReduceStatus, ...] = status_field((), "All-reduces that are waiting for tensors.")
 
 
 def is_fraction(name: str) -> bool:
@@ -299,16 +289,13 @@ def build_status(
     bytes_out: int = 0,
     first_round: int = 0,
     phase: str | None = None,
-    rejection_counts: Mapping[str, int] | None = None,
-    rejections: Iterable[RejectionStatus] = (),
-    all_reduces: Iterable[AllReduceStatus] = (),
+    rejections: Sequence[RejectionStatus] = (),
 ) -> RunStatus:
     """Return the status of the run on `machine`, combined with values that only the transport layer knows.
 
     Args:
         first_round: First round that this server process committed; 0 if there is none yet.
         phase: Phase to report in place of the machine's.
-        rejection_counts: Number of rejections by error class, to report in place of the machine's.
     """
     aggregator = machine.handler.aggregator
     replica = machine.replica
@@ -319,6 +306,7 @@ def build_status(
     progress = 1.0 if finished else machine.progress(now)
     members = machine.members.workers()
     work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
+    rejected_kinds = sorted({rejection.kind for rejection in rejections})
     status = RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
@@ -361,11 +349,8 @@ def build_status(
             )
             for departure in machine.members.departures.recent
         ),
-        rejection_counts=dict(
-            machine.members.departures.rejection_counts if rejection_counts is None else rejection_counts
-        ),
+        rejection_counts={kind: sum(r.count for r in rejections if r.kind == kind) for kind in rejected_kinds},
         rejections=tuple(rejections),
-        all_reduces=tuple(all_reduces),
     )
     return _with_account(status, machine)
 

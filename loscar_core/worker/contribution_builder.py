@@ -11,11 +11,9 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_buffers import MAX_MAGNITUDE, diff_buffers
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.selection.selectors import indexer_size
 from loscar_core.units import ceil_div
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.current_round import WorkerRound
-from loscar_core.worker.effects import BFloat16Bits
 from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.replica import WorkerReplica
 from loscar_core.worker.run_steps import RunSteps, to_run_steps
@@ -29,19 +27,17 @@ class ContributionBuilder:
         rounder: Rounds values of the global model to the precision of the model's tensors.
         unsent_steps: Counts the optimizer steps that a contribution contains.
         run_steps: Places the worker's steps in the run's step count.
-        message_bytes: Approximate size of one message, which the connection adapts to its bandwidth.
         bytes_up: Payload bytes of all contributions, including those from before the worker was resumed.
         loss, num_edits: The values of these fields in the next contribution.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
-    def __init__(self, layout: Layout, message_bytes: int, bytes_up: int = 0) -> None:
+    def __init__(self, layout: Layout) -> None:
         self.rounder = LowPrecisionRounder(layout.parameters)
         self._buffer_rounder = LowPrecisionRounder(layout.buffers)
         self.unsent_steps = UnsentSteps(layout.num_parameters)
         self.run_steps = RunSteps()
-        self.message_bytes = message_bytes
-        self.bytes_up = bytes_up
+        self.bytes_up = 0
         self.loss: float | None = None
         self.num_edits = 0
         self.script_steps: list[int] = []
@@ -50,7 +46,7 @@ class ContributionBuilder:
         self,
         open_round: WorkerRound,
         replica: WorkerReplica,
-        values: Floats | BFloat16Bits | None,
+        values: Floats | None,
         buffers: Floats,
         *,
         term: int,
@@ -69,24 +65,27 @@ class ContributionBuilder:
         run_steps = to_run_steps(sent_steps, self.run_steps.offset)
         if 0 < sent_steps <= len(self.script_steps):
             run_steps = self.script_steps[sent_steps - 1]
+        if values is not None:
+            indexer = open_round.candidate_indexer
+            self.rounder.subtract_rounded(indexer, replica.gather(indexer), values)
+        buffer_changes = _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers)
         try:
-            record = open_round.contribute(
-                self._progress(open_round, replica, values),
-                _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers),
-                term=term,
-                local_steps=local_steps,
-                overlap_steps=overlap_steps,
-                total_steps=total_steps,
-                update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
-                samples_per_step=samples_per_step,
-                run_steps=0 if values is None else run_steps,
-                missed_steps=self.run_steps.missed,
-                message_bytes=self.message_bytes,
-            )
+            record = open_round.contribute(values, buffer_changes, term)
         except NonFiniteError as error:
             raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None
-        first, *others = record.messages
-        record.messages = (replace(first, loss=self.loss, num_edits=self.num_edits), *others)
+        first = replace(
+            record.messages[0],
+            local_steps=local_steps,
+            overlap_steps=overlap_steps,
+            total_steps=total_steps,
+            update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
+            samples_per_step=samples_per_step,
+            run_steps=0 if values is None else run_steps,
+            missed_steps=self.run_steps.missed,
+            loss=self.loss,
+            num_edits=self.num_edits,
+        )
+        record.messages = (first, *record.messages[1:])
         self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)
         return record
 
@@ -105,18 +104,6 @@ class ContributionBuilder:
         finite = np.where(np.abs(replica_buffers) <= MAX_MAGNITUDE, replica_buffers, np.float32(0))
         is_rounded = (buffers == self._buffer_rounder.rounded(None, finite)) & (finite == replica_buffers)
         return np.where(is_rounded, replica_buffers, buffers)
-
-    def _progress(
-        self, open_round: WorkerRound, replica: WorkerReplica, values: Floats | BFloat16Bits | None
-    ) -> Floats | BFloat16Bits:
-        """Return the local model minus the global model at the round's coordinates, reusing the memory of `values`."""
-        indexer = open_round.candidate_indexer
-        if values is None:  # Zeros in bfloat16, as a view that takes no memory.
-            return np.broadcast_to(np.uint16(0), indexer_size(indexer))
-        if values.dtype == np.uint16:
-            return values  # The replica was already subtracted while the values were copied.
-        replica_values = replica.gather(open_round.plan, indexer, 0, values.size)
-        return self.rounder.subtract_rounded(indexer, replica_values, values.view(np.float32))
 
 
 def _buffer_changes(plan: RoundPlan, buffers: Floats, replica_buffers: Floats) -> Floats | None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
-from typing import NamedTuple
 
 import numpy as np
 
@@ -17,22 +15,15 @@ from loscar_core.protocol.global_model_replica import (
     Floats,
     GlobalModelReplica,
     as_bytes,
-    selection_offsets_within,
-    slice_indexer,
     state_checksum,
 )
 from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import Commit
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.worker_identity import worker_id_of
-from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.current_round import WorkerRound
-from loscar_core.worker.low_precision_rounding import LowPrecisionRounder
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
-
-CHECKSUM_BLOCK_SIZE = 1 << 20
-"""Number of values that are copied at a time to compute the checksum of the previous state."""
 
 
 class ReplicaStatus(Enum):
@@ -61,35 +52,6 @@ class UnreadParameters:
     read: Callable[[], Floats]
 
 
-class PreviousValues(NamedTuple):
-    """The global model before a round: its `values` at the round's coordinates `indexer`, and all of its buffers."""
-
-    indexer: Indexer
-    values: Floats
-    buffers: Floats
-
-
-class ReplicaReader:
-    """Reads a range of the replica's values in any thread, without access to the engine or to any other state.
-
-    A copy of the range would take the memory that bfloat16 differences are meant to save. The reader therefore shares
-    `vector`, which an initialized worker only changes in place. No lock is needed: every change of the range causes an
-    update of the model, and the I/O thread never sends values that lack such an update.
-    """
-
-    def __init__(self, vector: Floats, coordinates: slice, rounder: LowPrecisionRounder) -> None:
-        self._vector = weakref.ref(vector)  # Unused readers must not keep the model in memory after the run.
-        self._coordinates = coordinates
-        self._rounder = rounder
-
-    def __call__(self, positions: slice) -> Floats:
-        """Return the values at `positions` of the range, rounded to the model's precision. They may be a view."""
-        vector = self._vector()
-        assert vector is not None, "the replica was freed"
-        coordinates = slice_indexer(self._coordinates, positions)
-        return self._rounder.rounded(coordinates, vector[coordinates])
-
-
 @dataclass
 class WorkerReplica(GlobalModelReplica):
     """The global model as of the last round that this worker has committed.
@@ -98,17 +60,14 @@ class WorkerReplica(GlobalModelReplica):
         status: Whether the replica can be trusted to equal the global model.
         roster: ID of the worker process in each slot. Bit s of a round's bitmaps refers to the worker in slot s.
         local_slots: Slots that this worker holds in this process or in an earlier one.
-        previous_values: What the last round has overwritten. None after a snapshot, and after a dense round, where it
-            would be a second copy of the model.
         unread: The worker's own parameters while `vector` is only a placeholder for them; otherwise None.
     """
 
     status: ReplicaStatus = ReplicaStatus.IN_SYNC
     roster: Roster = EMPTY_ROSTER
     local_slots: tuple[int, ...] = ()
-    previous_values: PreviousValues | None = None
     unread: UnreadParameters | None = None
-    _checksums: tuple[Position, int, tuple[int, int | None]] | None = field(default=None, repr=False)
+    _checksum: tuple[Position, int, int] | None = field(default=None, repr=False)
 
     @classmethod
     def from_replica(cls, replica: GlobalModelReplica) -> WorkerReplica:
@@ -135,29 +94,16 @@ class WorkerReplica(GlobalModelReplica):
             return self.digest ^ 0xFFFFFFFF
         return self.digest
 
-    def checksums(self) -> tuple[int, int | None]:
-        """Return the checksums of the current state and of the state before the last round (None if unknown).
+    def checksum(self) -> int:
+        """Return the CRC-32 of the parameters followed by the buffers.
 
         The first call for a state reads the entire model. Any thread may call this while the worker is disconnected.
         """
-        if self._checksums is None or self._checksums[:2] != (self.position, self.digest):
-            self._checksums = self.position, self.digest, self._compute_checksums()
-        return self._checksums[2]
-
-    def _compute_checksums(self) -> tuple[int, int | None]:
         if self.position.round == 0:
-            return self.reported_digest, None
-        checksum = state_checksum(self.vector, self.buffers)
-        if self.previous_values is None:
-            return checksum, None
-        indexer, values, buffers = self.previous_values
-        previous_crc = 0
-        for start in range(0, self.vector.size, CHECKSUM_BLOCK_SIZE):
-            block = self.vector[start : start + CHECKSUM_BLOCK_SIZE].copy()
-            positions = selection_offsets_within(indexer, start, start + block.size)
-            block[as_indices(slice_indexer(indexer, positions)) - start] = values[positions]
-            previous_crc = crc32(as_bytes(block), previous_crc)
-        return checksum, crc32(as_bytes(buffers), previous_crc)
+            return self.reported_digest
+        if self._checksum is None or self._checksum[:2] != (self.position, self.digest):
+            self._checksum = self.position, self.digest, state_checksum(self.vector, self.buffers)
+        return self._checksum[2]
 
     # --- Slots ----------------------------------------------------------------------------------------------
 
@@ -183,35 +129,23 @@ class WorkerReplica(GlobalModelReplica):
     ) -> tuple[Floats, Floats] | None:
         """Add a round's averaged update to this replica, if the result has the server's checksum.
 
-        The round's `delta` is overwritten.
-
         Returns:
             The values at the round's K coordinates before and after the round, float32. None if the digest differs from
-            the server's; the values then stay unchanged and the status becomes RESYNCING. If the round has an
-            `encoded_delta`, the values after it are a view of `vector`.
+            the server's; the values then stay unchanged and the status becomes RESYNCING. If the coordinates are a
+            range, the values after the round are a view of `vector`.
 
         Raises:
             ReplicaDivergedError: If the digest differs again in the first round after a resync.
         """
         plan = open_round.plan
         indexer = open_round.indexer
-        encoded = open_round.encoded_delta
-        if encoded is None:
-            after = open_round.delta
-            before = self.gather(plan, indexer, 0, after.size)
-            np.add(before, after, out=after)
-        else:
-            after = self.vector[indexer]
-            before = array_pool.allocate(after.size)
-            for bucket in open_round.parameter_buckets:  # The second pass finds a bucket in the cache.
-                block = after[bucket.start : bucket.stop]
-                before[bucket.start : bucket.stop] = block
-                encoded.add_to(block, bucket.start)
+        after = self.gather(indexer)
+        before = array_pool.copy(after)
+        open_round.aggregate.add_to(after)
         buffers = open_round.updated_buffers(self.buffers)
         digest = self.next_digest(plan, indexer, after, buffers)
         if digest != commit.digest:
-            if encoded is not None:  # `after` is a view of the replica, to which the aggregate was already added.
-                after[:] = before
+            after[:] = before  # It may be a view of the replica.
             if self.status is ReplicaStatus.UNVERIFIED:
                 raise ReplicaDivergedError(
                     f"the worker's copy of the global model differs again in round {commit.round}: "
@@ -220,12 +154,6 @@ class WorkerReplica(GlobalModelReplica):
             self.status = ReplicaStatus.RESYNCING
             return None
         self.status = ReplicaStatus.IN_SYNC
-        self.previous_values = None  # Release the old array first, so that the pool can reuse it.
-        if isinstance(indexer, slice) and encoded is None:  # `before` is a view of values that will be overwritten.
-            before = array_pool.copy(before)
-        self.previous_values = (
-            None if plan.selection is SelectionKind.ALL else PreviousValues(indexer, before, self.buffers)
-        )
         # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
         is_async = plan.kind.is_async
         self.inclusion.record_async({} if is_async else commit.async_applied)
@@ -239,14 +167,12 @@ class WorkerReplica(GlobalModelReplica):
         self.vector = vector
         self.unread = None
         self.status = ReplicaStatus.RECEIVING
-        self._checksums = None
 
     def restore_initial_vector(self, vector: Floats) -> None:
         """Use `vector`, the worker's own parameters, as the global model. This undoes `begin_receiving_snapshot`."""
         self.vector = vector
         self.unread = None
         self.status = ReplicaStatus.IN_SYNC
-        self._checksums = None
 
     def free_parameters(self) -> None:
         self.vector = np.empty(0, np.float32)
@@ -255,40 +181,26 @@ class WorkerReplica(GlobalModelReplica):
         """Replace this replica, or the part that changed, by the values downloaded from the server.
 
         Returns:
-            The values at the snapshot's coordinates before and after, float32. Both are empty if no value changed.
+            The values at `snapshot.changed` before and after, float32. Both are empty if no value changed.
         """
         catch_up = snapshot.catch_up
-        indices = snapshot.indices
-        if self.status is ReplicaStatus.RESYNCING and (indices is None or catch_up.digest == self.reported_digest):
+        if self.status is ReplicaStatus.RESYNCING and (snapshot.is_full or catch_up.digest == self.reported_digest):
             self.status = ReplicaStatus.UNVERIFIED
-        size = snapshot.num_parameters
-        after = snapshot.values[:size]
-        if snapshot.values.size == 0:
+        after = snapshot.parameters[snapshot.changed]
+        if snapshot.previous is None:  # The values were received directly into the vector.
             before = after
-        elif isinstance(indices, slice):  # A replay.
-            assert snapshot.previous_vectors is not None
-            current, before = snapshot.previous_vectors
-            before[:] = current
-            current[:] = after
-        elif indices is not None:
-            before = self.vector.take(indices)
-            self.vector[indices] = after
-        elif snapshot.previous_vectors is None:  # The values were received directly into the vector.
-            before = self.vector
             self.status = ReplicaStatus.IN_SYNC
         else:
-            _, before = snapshot.previous_vectors
-            self.vector[:] = after  # Copy, because later rounds may change the vector before the model merges `after`.
-        if snapshot.values.size:
-            new_buffers = snapshot.values[size:]
-            self.buffers = np.concatenate([new_buffers, self.buffers[new_buffers.size :]])
+            before = snapshot.previous[snapshot.changed]
+            if after.size:  # Copy, because later rounds may change the vector before the model merges `after`.
+                self.vector[snapshot.changed] = after
+        self.buffers = snapshot.buffers.copy()
         self.position = catch_up.position
         self.digest = catch_up.digest
         self.term_history = catch_up.term_history
         self.inclusion = InclusionTable(catch_up.inclusion)
         self.members = catch_up.members
         self.steps = catch_up.steps
-        self.previous_values = None
         self.history.entries.clear()
         for entry in catch_up.recent_rounds:
             self.history.entries.append(entry)

@@ -12,7 +12,7 @@ The engine coordinates these components, none of which calls it back:
     WorkerRound           the open round and its aggregate
     ContributionBuilder   encodes the captured values
     ContributionLog       tracks which contributions the global model includes
-    SnapshotReceiver      receives the global model during a catch-up
+    IncomingSnapshot      receives the global model during a catch-up
     TransferMonitor       notices whether a stream has advanced the worker
 """
 
@@ -29,9 +29,9 @@ from loscar_core.errors import (
     ProtocolError,
     RunMismatchError,
 )
-from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound
-from loscar_core.protocol.global_model_replica import Floats, read_only_view
+from loscar_core.protocol.global_model_replica import Floats, as_bytes, read_only_view
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     AggregateChunk,
@@ -61,15 +61,13 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_asyn
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
-from loscar_core.worker.catch_up import IncomingSnapshot, SnapshotReceiver, snapshot_chunks
+from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.contribution_builder import ContributionBuilder
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.current_round import WorkerRound, make_worker_round
 from loscar_core.worker.effects import (
     AggregateUpdate,
-    BFloat16Bits,
     CatchUpUpdate,
     ContributionsResolved,
     GoodbyeReceived,
@@ -90,10 +88,9 @@ from loscar_core.worker.reconcile_contributions import (
     last_included_contribution,
     reconcile,
 )
-from loscar_core.worker.replica import ReplicaReader, ReplicaStatus, UnreadParameters, WorkerReplica
+from loscar_core.worker.replica import ReplicaStatus, UnreadParameters, WorkerReplica
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.run_state import JoinedRun, RunProgress
-from loscar_core.worker.transfer_monitor import TransferMonitor
 
 
 class WorkerStateMachine:
@@ -109,13 +106,13 @@ class WorkerStateMachine:
         run_id: ID of the run to join, 16 bytes; empty to join any run.
         slot: Worker index to request, or None for any.
         shard: The shard that the server must serve.
-        secret: 16 random bytes that prove ownership of the process ID and the name; may be empty.
         finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
         sizes: Sizes of the pieces in which a round is sent, which must equal the server's.
 
     Attributes:
         plan: Description of the open round; None while the worker is disconnected or no round is open.
         open_round: State of the open round; None if `plan` is None or announces the end of the run.
+        snapshot: The catch-up that the current stream is delivering, or None.
         bytes_down: Payload bytes of all aggregates that were received.
     """
 
@@ -130,7 +127,6 @@ class WorkerStateMachine:
         run_id: bytes = b"",
         slot: int | None = None,
         shard: Shard = Shard(),
-        secret: bytes = b"",
         finished_run_marker: bytes = b"",
         sizes: TransferSizes = TransferSizes(),
         array_pool: ArrayPool | None = None,
@@ -144,16 +140,15 @@ class WorkerStateMachine:
         else:
             self.replica = WorkerReplica.initial(vector, buffers)
         self.contribution_log = ContributionLog()
-        self.snapshot_receiver = SnapshotReceiver(sizes, self.array_pool)
-        self.transfers = TransferMonitor()
+        self.snapshot: IncomingSnapshot | None = None
+        self._interrupted_snapshot: IncomingSnapshot | None = None
         self.plan: RoundPlan | None = None
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
-        self.membership = Membership(name, incarnation, secret, requested_slot=slot)
+        self.membership = Membership(name, incarnation, requested_slot=slot)
         self.run = JoinedRun(run_id, finished_run_marker)
         self.progress = RunProgress()
-        self._resend_from: tuple[int, ...] = ()
-        self.builder = ContributionBuilder(layout, sizes.message_bytes)
+        self.builder = ContributionBuilder(layout)
 
     @property
     def memory_policy(self) -> MemoryPolicy:
@@ -168,13 +163,13 @@ class WorkerStateMachine:
     @property
     def download_progress(self) -> float:
         """Received fraction of the model download, or else of the open round's average."""
-        snapshot = self.snapshot_receiver.incoming
+        snapshot = self.snapshot
         if snapshot is not None:
-            return snapshot.filled / max(1, snapshot.values.size)
+            return 1 - count_values(snapshot.stale) / snapshot.values.size
         open_round = self.open_round
         if open_round is None:
             return 0.0
-        return sum(open_round.filled) / max(1, sum(bucket.size for bucket in open_round.buckets))
+        return len(open_round.received) / len(open_round.buckets)
 
     @property
     def _may_switch_run(self) -> bool:
@@ -184,7 +179,7 @@ class WorkerStateMachine:
     @property
     def _awaits_resync(self) -> bool:
         """Whether this worker's replica has diverged, and the server has not begun to resend it."""
-        return self.replica.status is ReplicaStatus.RESYNCING and self.snapshot_receiver.incoming is None
+        return self.replica.status is ReplicaStatus.RESYNCING and self.snapshot is None
 
     # --- Setup and teardown ---------------------------------------------------------------------------------
 
@@ -193,44 +188,16 @@ class WorkerStateMachine:
         self.run.restrict_to(run_id)
         self.membership.slot = slot
 
-    def restore(
-        self,
-        state: SavedState,
-        contribution_log: ContributionLog,
-        *,
-        name: str,
-        secret: bytes,
-        slot: int,
-        term_start_s: float,
-        bytes_up: int,
-        bytes_down: int,
-        step_offset: int | None,
-    ) -> None:
-        """Load the fields of a `SavedWorker` before the first hello. Use `import_worker`, which validates them."""
-        self.replica = WorkerReplica.from_replica(state.replica)
-        self.contribution_log = contribution_log
-        self.bytes_down = bytes_down
-        self.membership.resume(name, secret, slot)
-        self.run.resume(state.run_id, state.config)
-        self.progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
-        self.builder = ContributionBuilder(self.layout, self.builder.message_bytes, bytes_up)
-        self.builder.run_steps.offset = step_offset
-
     def send_ready_message(self) -> list[WorkerMessage]:
         """Undo `Membership.delay_ready_message`, and return the Ready message if the worker has caught up."""
         return self.membership.release_ready_message(self.replica.position)
 
     # --- Connection -----------------------------------------------------------------------------------------
 
-    def make_hello(self, *, was_cut: bool = False) -> Hello:
-        """Discard the state of the previous stream, and return the first message of a new stream.
-
-        Pass `was_cut` if the previous stream broke just now.
-        """
+    def make_hello(self) -> Hello:
+        """Discard the state of the previous stream, and return the first message of a new stream."""
         self.on_disconnect()
-        self.transfers.on_new_stream()
         replica = self.replica
-        checksum, previous_checksum = replica.checksums()
         return Hello(
             protocol_version=PROTOCOL_VERSION,
             run_id=self.run.run_id,
@@ -238,7 +205,7 @@ class WorkerStateMachine:
             incarnation=self.membership.incarnation,
             slot=self.membership.preferred_slot,
             layout=self.layout,
-            vector_checksum=checksum,
+            vector_checksum=replica.checksum(),
             term=max(self.progress.term, self.progress.highest_seen_term),
             members=replica.members,
             position=replica.position if self.run.initialized else Position(),
@@ -246,23 +213,17 @@ class WorkerStateMachine:
             term_history=replica.term_history,
             recent_rounds=replica.history.last(NUM_RECENT_ROUNDS),
             any_run=self._may_switch_run,
-            partial_snapshot=self.snapshot_receiver.partial_snapshot(),
+            partial_snapshot=None if self._interrupted_snapshot is None else self._interrupted_snapshot.describe(),
             shard=self.shard,
-            secret=self.membership.secret,
-            previous_checksum=previous_checksum,
             config=self.run.config if self.run.initialized else None,
-            elapsed_s=max(0.0, self.progress.elapsed_s),
-            inclusion=replica.inclusion.entries_for_worker(self.membership.incarnation),
-            was_cut=was_cut,
         )
 
     def on_disconnect(self) -> None:
         """Discard the state of a broken stream. A contribution in flight is kept, to be sent again."""
         self.plan = self.open_round = None
         self.membership.on_disconnect()
-        self.snapshot_receiver.interrupt()
-        if (partial := self.snapshot_receiver.partial_snapshot()) is not None:
-            self.transfers.on_download_interrupted(partial.filled)
+        if self.snapshot is not None:
+            self._interrupted_snapshot, self.snapshot = self.snapshot, None
         self.array_pool.clear()
 
     def make_heartbeat(self, timestamp_ns: int, report: WorkerReport) -> Heartbeat:
@@ -305,7 +266,7 @@ class WorkerStateMachine:
             case SnapshotChunk():
                 return self._on_snapshot_chunk(message)
             case OpenRound():
-                return self._open_round(message.plan, message.elapsed_s, message.pause_ms, message.resend_from)
+                return self._open_round(message.plan, message.elapsed_s, message.pause_ms)
             case HeartbeatReply():
                 self.progress.on_heartbeat_reply(message)
                 if message.is_discarded:
@@ -337,7 +298,7 @@ class WorkerStateMachine:
                     f"the server is in another run: {welcome.run_id.hex()}, not {self.run.run_id.hex()}"
                 )
             self.progress.forget_terms()
-        self.run.detect_restart(welcome)
+        self.run.detect_restart(welcome, has_rounds=self.replica.position.round > 0)
         if self.run.was_restarted:
             self.progress.reset_after_restart()
             self.builder.run_steps.reset()
@@ -353,7 +314,7 @@ class WorkerStateMachine:
 
     def _on_roster_change(self, change: RosterChange) -> None:
         self.replica.set_roster(self.replica.roster.with_change(change), self.membership.incarnation)
-        if not self.membership.predecessor_may_be_active or self.snapshot_receiver.incoming is not None:
+        if not self.membership.predecessor_may_be_active or self.snapshot is not None:
             return
         # Once this incarnation holds a slot, the next round belongs to it.
         if any(entry.incarnation == self.membership.incarnation for entry in change.slots):
@@ -364,12 +325,10 @@ class WorkerStateMachine:
 
     # --- Rounds ---------------------------------------------------------------------------------------------
 
-    def _open_round(
-        self, plan: RoundPlan, elapsed_s: float, pause_ms: int, resend_from: tuple[int, ...] = ()
-    ) -> list[WorkerEffect]:
-        config = self.run.require_config()
-        snapshot = self.snapshot_receiver.incoming
-        position = self.replica.position if snapshot is None else snapshot.catch_up.position
+    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int) -> list[WorkerEffect]:
+        self.run.require_config()
+        snapshot = self.snapshot
+        position = self.replica.position if snapshot is None else snapshot.position
         if plan.round != position.round + 1:
             raise MalformedMessageError(f"the server opened round {plan.round}, but the worker is at {position}")
         welcome = self.run.welcome
@@ -381,20 +340,17 @@ class WorkerStateMachine:
             effects.append(SendMessage(self.run.stop_request))
         if self.contribution_log.on_round_opened(plan):  # A recovery changed the plan; the progress is sent later.
             effects.append(ContributionsResolved(plan.round))
-        if plan.kind.ends_training:
-            self.array_pool.clear_bfloat16()  # Final rounds copy the model in float32.
         if plan.kind is not RoundKind.END:
-            size = self.replica.vector.size
-            if plan.count > size:
-                raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
-            buffer_size = self.replica.buffers.size
-            self.open_round = make_worker_round(plan, config.seed, size, buffer_size, self.sizes, self.array_pool)
-            if len(resend_from) not in (0, len(self.open_round.buckets)):
-                raise MalformedMessageError(f"round {plan.round} does not have {len(resend_from)} buckets to resend")
-        self._resend_from = resend_from
+            self.open_round = self._make_round(plan)
         if snapshot is None:
             effects += self._enter_round()
         return effects
+
+    def _make_round(self, plan: RoundPlan) -> WorkerRound:
+        size, seed = self.replica.vector.size, self.run.require_config().seed
+        if not 0 < plan.count <= size:
+            raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
+        return make_worker_round(plan, seed, size, self.replica.buffers.size, self.sizes)
 
     def _enter_round(self) -> list[WorkerEffect]:
         """Take part in the open round, or end the run, now that the worker has the previous round's global model."""
@@ -409,7 +365,7 @@ class WorkerStateMachine:
             effects.append(ContributionsResolved(plan.round))
         record = self.contribution_log.in_flight_record(plan.round)
         if record is not None:  # Send the same values again instead of capturing new ones.
-            effects += map(SendMessage, self._resend(record))
+            effects += map(SendMessage, record.resend(self.progress.term))
         elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
             # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
             effects.append(ContributionsResolved(later_round))
@@ -418,44 +374,16 @@ class WorkerStateMachine:
         )
         return effects
 
-    def _resend(self, record: ContributionRecord) -> Sequence[Contribution]:
-        """Return the messages of a contribution in flight that the server lacks."""
-        offsets = self._resend_from
-        messages = (
-            record.resume(self.progress.term, offsets, self.builder.message_bytes)
-            if offsets
-            else record.resend(self.progress.term)
-        )
-        if messages:
-            self.transfers.on_upload(record.plan.round, sum(offsets))
-        return messages
-
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
         if self.run.require_config().final_round is FinalRound.DENSE:
             return [RunEnded(self.replica.vector, self.replica.buffers)]
         return [RunEnded(None, None)]
 
-    def replica_reader(self, plan: RoundPlan) -> ReplicaReader | None:
-        """Return a reader of the global model at the round's coordinates, to store values as bfloat16 differences.
-
-        Returns:
-            The reader, or None if the local values must be stored as float32: if the model is not very large, if
-                the round's coordinates are not contiguous, or if the round ends training, since no later round would
-                send the rounding error.
-        """
-        config = self.run.config
-        if config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
-            return None
-        indexer = plan.indexer(config.seed, self.replica.vector.size)
-        if not isinstance(indexer, slice):
-            return None
-        return ReplicaReader(self.replica.vector, indexer, self.builder.rounder)
-
     def make_contribution(
         self,
         opened: RoundOpened,
-        values: Floats | BFloat16Bits | None,
+        values: Floats | None,
         buffers: Floats,
         local_steps: int,
         overlap_steps: int,
@@ -467,8 +395,7 @@ class WorkerStateMachine:
         Args:
             opened: The request for the values, as returned by `on_message`.
             values: The local model at the round's coordinates, float32, read after all earlier updates of these
-                coordinates were merged. The engine keeps and overwrites the array. Alternatively, the local model minus
-                the global model as bfloat16 (see `replica_reader`), or None if there is no progress to send.
+                coordinates were merged. The engine keeps and overwrites the array. None sends no progress.
             buffers: The model's buffers, flat float32.
             local_steps: Steps from the previous merge to this capture (N).
             overlap_steps: Steps from the previous capture to the previous merge (Q).
@@ -499,34 +426,30 @@ class WorkerStateMachine:
             samples_per_step=samples_per_step,
         )
         self.contribution_log.add(record)
-        self.transfers.on_upload(record.plan.round, 0)
         return record.messages
 
     def _on_aggregate_chunk(self, chunk: AggregateChunk) -> list[WorkerEffect]:
         self.bytes_down += len(chunk.values) + len(chunk.indices)
-        snapshot = self.snapshot_receiver.incoming
-        if snapshot is not None and snapshot.replay is not None:
+        snapshot = self.snapshot
+        if snapshot is not None and snapshot.is_replaying:
             snapshot.add_replayed_chunk(chunk)
             return self._apply_snapshot(snapshot) if snapshot.is_complete else []
         open_round = self.open_round
         if open_round is None or chunk.round != open_round.plan.round:
             raise MalformedMessageError(f"received an aggregate for round {chunk.round}, which is not open")
-        if snapshot is None or not open_round.try_skip_chunk(chunk):
-            open_round.add_chunk(chunk)
+        open_round.add_chunk(chunk, may_be_empty=snapshot is not None)
         return []
 
     def _on_commit(self, commit: Commit) -> list[WorkerEffect]:
         open_round = self.open_round
-        snapshot = self.snapshot_receiver.incoming
+        snapshot = self.snapshot
         if open_round is None or commit.round != open_round.plan.round:
             raise MalformedMessageError(f"received a commit of round {commit.round}, which is not open")
         if not open_round.is_complete:
             raise MalformedMessageError(f"round {commit.round} was committed before its aggregate was complete")
-        if open_round.has_skipped_chunk_before(self.layout.num_parameters if snapshot is None else snapshot.filled):
-            raise MalformedMessageError(
-                f"round {commit.round} was committed without the values of coordinates that the worker already has"
-            )
         if snapshot is None:
+            if open_round.has_skipped_bucket_in(slice(0, self.layout.num_parameters)):
+                raise MalformedMessageError(f"round {commit.round} was committed without the values of a bucket")
             effects = self._apply_round(open_round, commit)
             if self._awaits_resync:
                 return effects
@@ -544,18 +467,10 @@ class WorkerStateMachine:
         record = self.contribution_log.in_flight_record(plan.round)
         mask = replica.mask_of_own_included_buckets(open_round.included)
         all_included = mask == (1 << len(open_round.buckets)) - 1
-        encoded_delta = open_round.encoded_delta
-        encoded_sent = None
-        sent: Floats | None = None
+        sent = None if record is None else open_round.included_values(record, mask)
         covered_indexer = None
-        if record is not None:
-            if record.cached_values is not None and encoded_delta is None:
-                sent = open_round.included_values(record, mask)
-            elif record.buckets_in_mask(mask):
-                encoded_sent = record.encoded_values(mask)
-                sent = np.empty(0, np.float32)
-            if all_included and plan.is_top_k:
-                covered_indexer = slice(0, replica.vector.size) if record.sent_all_progress else record.indexer
+        if record is not None and all_included and plan.is_top_k:
+            covered_indexer = slice(0, replica.vector.size) if record.sent_all_progress else record.indexer
 
         old_buffers = replica.buffers
         change = replica.apply_round(self.progress.term, open_round, commit, self.array_pool)
@@ -563,32 +478,25 @@ class WorkerStateMachine:
             self.plan = self.open_round = None
             return [SendMessage(ResyncRequest(commit.round))]
         self._log_outcome(open_round, commit, record, mask)
-        self.transfers.on_new_global_model()
 
-        indices = None if plan.selection is SelectionKind.ALL else open_round.indexer
         before, after = change
-        if encoded_delta is not None and self.builder.rounder.is_needed:
-            encoded_delta = None
-            after = self.array_pool.copy(after)
-        self.builder.rounder.round_in_place(indices, after)
         update = AggregateUpdate(
             plan=plan,
-            indices=indices,
-            replica=read_only_view(before),
-            new_replica=after if encoded_delta is None else read_only_view(after),
-            sent=None if sent is None else read_only_view(sent),
+            indices=open_round.indexer,
+            replica=before,
+            new_replica=read_only_view(after),
+            aggregate=open_round.aggregate,
+            sent=sent,
             buffers=None if replica.buffers is old_buffers else replica.buffers,
             contributed=record is not None,
             fully_included=all_included and record is not None,
             covered_indexer=covered_indexer,
-            encoded_sent=encoded_sent,
-            encoded_delta=encoded_delta,
         )
         effects: list[WorkerEffect] = [update]
         if self.membership.predecessor_may_be_active:
             self.membership.predecessor_may_be_active = False
             if record is None and mask:  # The previous process has sent the progress that the checkpoint contains.
-                effects.append(ResetUpdate(indices, after.copy()))  # The merge overwrites `after`.
+                effects.append(ResetUpdate(open_round.indexer, after.copy()))
         if not all_included:
             effects += self._send_ready()  # The server may have stopped waiting for this worker.
         return effects
@@ -607,27 +515,38 @@ class WorkerStateMachine:
             self.contribution_log.record_outcome(record, mask, self.progress.term)
             if mask:
                 self.builder.on_contribution_included(record, open_round, commit.steps)
-        # If a majority contributed to this round, it has committed the previous one, which is therefore durable.
-        if 2 * open_round.min_contributors > commit.members:
-            sum_size = self.replica.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
-            self.contribution_log.prune(
-                run_round, self.replica.term_history, self.progress.term_start_s, self.progress.elapsed_s, sum_size
-            )
+        # If a majority contributed to this round, it has committed the previous one. As in Raft, that makes a round
+        # durable only if it is of the current term, because a recovery prefers the replica with the latest term.
+        has_majority = 2 * open_round.min_contributors > commit.members
+        if has_majority and self.replica.term_history.term_of(commit.round - 1) == self.progress.term:
+            self.contribution_log.prune_before(run_round)
 
     # --- Snapshots of the global model ----------------------------------------------------------------------
 
     def _on_catch_up(self, catch_up: CatchUp) -> list[WorkerEffect]:
-        config = self.run.require_config()
+        self.run.require_config()
         self.on_disconnect()  # A catch-up supersedes everything that came before it on this stream.
-        if not catch_up.full:
+        if not catch_up.resumes:
+            self._interrupted_snapshot = None  # Free its memory before allocating the new snapshot.
+        elif self._interrupted_snapshot is None:
+            raise MalformedMessageError("the server resumes a catch-up, but none was interrupted")
+        snapshot = self._interrupted_snapshot or self._allocate_snapshot(catch_up)
+        snapshot.begin(catch_up)
+        self.snapshot, self._interrupted_snapshot = snapshot, None
+        if snapshot.previous is None:
+            self.replica.begin_receiving_snapshot(snapshot.parameters)
+        else:
             self.replica.read_own_parameters()
-        snapshot = self.snapshot_receiver.begin(catch_up, config, self.replica, is_first=not self.run.initialized)
-        if not self.run.initialized and snapshot.indices is None and snapshot.values.size:
-            self.replica.begin_receiving_snapshot(snapshot.values[: self.layout.num_parameters])
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
+    def _allocate_snapshot(self, catch_up: CatchUp) -> IncomingSnapshot:
+        # The first download becomes the replica. Later ones are additional copies, for which memory may be too scarce.
+        on_disk = self.run.initialized and self.memory_policy.spills_to_disk and not catch_up.is_empty
+        allocate = self.array_pool.allocate_on_disk if on_disk else lambda size: np.empty(size, np.float32)
+        return IncomingSnapshot(catch_up, self.replica, allocate, self._make_round, is_first=not self.run.initialized)
+
     def _on_snapshot_chunk(self, chunk: SnapshotChunk) -> list[WorkerEffect]:
-        snapshot = self.snapshot_receiver.incoming
+        snapshot = self.snapshot
         if snapshot is None or chunk.kind is not SnapshotKind.CATCH_UP:
             raise MalformedMessageError("received snapshot values that were not announced")
         snapshot.add_chunk(chunk)
@@ -637,9 +556,7 @@ class WorkerStateMachine:
         """Adopt a completely downloaded global model, correct the local model accordingly, and rejoin the rounds."""
         replica = self.replica
         catch_up = snapshot.catch_up
-        self.snapshot_receiver.finish()
-        if snapshot.values.size or not self.run.initialized:
-            self.transfers.on_new_global_model()
+        self.snapshot = None
         missed_rounds = catch_up.position.round - self.last_round
         predecessor = None
         if self.membership.predecessor_may_be_active:
@@ -666,10 +583,11 @@ class WorkerStateMachine:
             )
             if any(isinstance(update, ResetUpdate) for update in corrections):
                 self.builder.run_steps.reset()
-            elif after.size:
+            elif not catch_up.is_empty:
                 min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
                 long_absence = missed_rounds > ceil_div(replica.vector.size, min_count)
-                effects.append(CatchUpUpdate(snapshot.indices, before, after, replica.buffers, long_absence))
+                indices = None if after.size == replica.vector.size else snapshot.changed
+                effects.append(CatchUpUpdate(indices, before, after, replica.buffers, long_absence))
             effects += corrections
 
         if self.membership.incarnation in replica.roster:
@@ -690,18 +608,19 @@ class WorkerStateMachine:
         return effects
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
-        """Return the actions that reset the local model after the run was rolled back or extended."""
-        config = self.run.accept_restart()
+        """Return the actions that reset the local model after the run was rolled back, extended or replaced."""
+        previous, config = self.run.require_config(), self.run.accept_restart()
+        event = f"the run was restarted from round {config.generation_round}"
+        if config.generation == previous.generation:
+            event = "other workers have returned with the original run"
         warning = LogWarning(
-            f"the run was restarted from round {config.generation_round}: "
-            f"worker {self.membership.name} discards its own state and takes the global model"
+            f"{event}: worker {self.membership.name} discards its own state and takes the global model"
         )
         return [*discard_local_progress(self.contribution_log, self.replica, self.replica.buffers), warning]
 
     def _on_snapshot_request(self, request: SnapshotRequest) -> list[WorkerEffect]:
         """Upload the worker's replica, either as the run's initial model or to a recovering server."""
         replica = self.replica
-        self.transfers.on_upload(0, request.offset)
         if request.kind is SnapshotKind.INITIAL_MODEL and replica.status is ReplicaStatus.RECEIVING:
             return [InitialModelRequested(request)]
         replica.read_own_parameters()
@@ -709,9 +628,16 @@ class WorkerStateMachine:
         if request.kind is SnapshotKind.REPLICA:
             header = replica.snapshot_header(self.run.require_config(), self.progress.elapsed_s, NUM_RECENT_ROUNDS)
             effects.append(SendMessage(replace(header, digest=replica.reported_digest)))
-        return [*effects, *map(SendMessage, snapshot_chunks(replica, request, self.sizes.snapshot_chunk_size))]
+        return [*effects, *map(SendMessage, self._upload_chunks(request))]
 
     def initial_model_chunks(self, request: SnapshotRequest, vector: Floats) -> Iterator[SnapshotChunk]:
         """Adopt `vector`, the model's flat float32 parameters, as the global model and return its upload messages."""
         self.replica.restore_initial_vector(vector)
-        return snapshot_chunks(self.replica, request, self.sizes.snapshot_chunk_size)
+        return self._upload_chunks(request)
+
+    def _upload_chunks(self, request: SnapshotRequest) -> Iterator[SnapshotChunk]:
+        """Yield the requested values of the replica as messages, which may share its memory."""
+        total, chunk_size = self.replica.vector.size + self.replica.buffers.size, self.sizes.snapshot_chunk_size
+        for start in range(request.offset, total, chunk_size):
+            values = self.replica.snapshot_values(start, min(start + chunk_size, total))
+            yield SnapshotChunk(request.kind, start, total, as_bytes(values))

@@ -20,6 +20,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Commit, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
@@ -35,8 +36,6 @@ class RandomSchedule:
         workers: Possible numbers of workers.
         rounds: Number of rounds before the final round.
         cut: Probability that a stream breaks, at most `cuts` times.
-        stream_limits: Possible limits of a proxy: the numbers of messages up and down after which it cuts a stream. The
-            worker then reconnects at once. Each worker draws its own limits.
         kill: Probability that the server dies, at most `kills` times.
         crash: Probability that a worker crashes and is replaced, at most `crashes` times.
         kill_after_minority_commit: Kill the server only when a minority of the workers has received the last commit.
@@ -63,7 +62,6 @@ class RandomSchedule:
     workers: tuple[int, ...] = (2, 3, 4, 5)
     rounds: int = 12
     cut: float = 0.0
-    stream_limits: tuple[tuple[float, float], ...] = ()
     kill: float = 0.0
     crash: float = 0.0
     cuts: int = 12
@@ -169,7 +167,6 @@ class _Schedule:
         if chaos.unready:
             self.cluster.workers[-1].engine.membership.delay_ready_message()
         self.stop_requester: SimWorker | None = None
-        self.stream_limits: dict[SimWorker, tuple[float, float]] = {}
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
         self.stopping = False
@@ -204,8 +201,6 @@ class _Schedule:
             if not worker.stopped and self._may_disconnect(worker):
                 cluster.cut(worker, noticed=chance() < 0.5)
                 self.cuts += 1
-        if chaos.stream_limits:
-            self._enforce_stream_limits()
         for worker in cluster.workers:
             if (
                 worker.stream is None
@@ -251,18 +246,6 @@ class _Schedule:
         elif cluster.config.density is None and chance() < 0.03:
             self._send_heartbeat(self.random.choice(cluster.workers))
 
-    def _enforce_stream_limits(self) -> None:
-        cluster = self.cluster
-        for worker in cluster.workers:
-            if worker not in self.stream_limits:
-                self.stream_limits[worker] = self.random.choice(self.chaos.stream_limits)
-            stream, (max_up, max_down) = worker.stream, self.stream_limits[worker]
-            if stream is not None and not worker.stopped and (stream.num_up >= max_up or stream.num_down >= max_down):
-                stream.up.clear()
-                cluster.cut(worker, noticed=self.random.random() < 0.5)
-                cluster.connect(worker, stream.server, was_cut=True)
-                cluster.faults += 1
-
     def _restart_majority(self) -> None:
         """Restart a majority of the workers. The server survives, so no committed progress is lost."""
         cluster = self.cluster
@@ -306,7 +289,7 @@ class _Schedule:
         """Turn a worker malicious at random, or let it act if it already is.
 
         A malicious worker keeps reporting that it is ready but contributes nothing and withholds requested
-        snapshots. It also sends hellos with the names and incarnations of other workers, which every member knows.
+        snapshots. It also starts new workers with the names of other workers.
         """
         cluster, stream = self.cluster, attacker.stream
         if not attacker.malicious:
@@ -320,11 +303,10 @@ class _Schedule:
         stream.up.extend(kept)
         if self.random.random() < 0.02:
             victim = self.random.choice([w for w in cluster.workers if not w.malicious])
-            claimed = self.random.choice([victim.engine.membership.incarnation, self.random.randbytes(16)])
-            secret = self.random.choice([b"", attacker.engine.membership.secret])
+            claimed = make_incarnation_id(self.random.randbytes(12))
             size = cluster.layout.num_parameters, cluster.layout.buffer_size
             vectors = (np.zeros(n, np.float32) for n in size)
-            impostor = WorkerStateMachine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
+            impostor = WorkerStateMachine(victim.name, claimed, cluster.layout, *vectors)
             cluster.send_anonymously(impostor.make_hello())
         # It may delay the first round, the round after its last contribution, and the final round.
         member = cluster.machine.members.by_peer.get(stream.peer)
@@ -337,7 +319,7 @@ class _Schedule:
             stream is None
             or not stream.wire
             or engine.replica.status is not ReplicaStatus.IN_SYNC
-            or engine.snapshot_receiver.incoming is not None
+            or engine.snapshot is not None
         ):
             return
         commit = stream.wire[0]

@@ -243,8 +243,8 @@ class ManualWorker:
         """Contribute `value` on every coordinate of the open round, and return the round's plan."""
         opened = self.wait_open()
         self.opened = None
-        plan, size = opened.plan, opened.indices.size
-        values = self.engine.replica.gather(plan, opened.indices, 0, size) + np.float32(value)
+        plan = opened.plan
+        values = self.engine.replica.gather(opened.indexer) + np.float32(value)
         for message in self.engine.make_contribution(opened, values, NO_BUFFERS, 1, 0) or []:
             self.stream.send(message)
         return plan
@@ -257,7 +257,7 @@ class ManualWorker:
             for effect in self.pump():
                 if isinstance(effect, AggregateUpdate) and effect.plan.round == plan.round:
                     [commit] = [m for m in self.received if isinstance(m, Commit)]
-                    included = [m.included for m in self.received if isinstance(m, AggregateChunk) and m.offset == 0]
+                    included = [m.included for m in self.received if isinstance(m, AggregateChunk)]
                     return RoundOutcome(effect.new_replica - effect.replica, commit.members, included)
 
     def keep_alive(self) -> None:

@@ -19,6 +19,7 @@ import loscar
 from loscar._torch.final_weights_check import EDIT_CHECK_INTERVAL
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
+from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
 pytestmark = pytest.mark.timeout(100)
@@ -87,14 +88,12 @@ def train_toward_other_values(make: MakeOptimizer, *, has_untrained_parameter: b
         model.untrained = nn.Parameter(torch.zeros(100))  # The largest parameter is examined first.
     flat, optimizer = FlatModel(model), make([model.weight])
     check = MergeCheck(flat)
-    check.register_hooks()
-    try:
+    with Patches() as patches:
+        check.watch(patches)
         for steps in range(1, 200):
             take_step(optimizer, (model.weight - 1).square().sum() / 2)
             with check.observe_merges(steps):
                 flat.update_values(flat.select(None), lambda live, *_: (live - 1) / 2)
-    finally:
-        check.close()
     return model.weight.detach()
 
 
@@ -260,9 +259,10 @@ def test_edits_of_the_final_model_cause_a_warning_only_if_the_workers_disagree(
 
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(work, range(2))
-    reports = {message.split(",")[0] for message in warnings_in(caplog)}
     assert torch.allclose(first, second, rtol=0.01) == (edit is not mask_own_row)
-    assert reports == ({"the workers end with different values of weight"} if edit is mask_own_row else set())
+    assert server.wait() == 0
+    assert server.err.count("end with different models") == (edit is mask_own_row)
+    assert not warnings_in(caplog)
 
 
 @pytest.mark.slow
@@ -286,6 +286,8 @@ def test_workers_with_a_shared_constraint_may_load_their_own_weights_at_the_end(
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(work, range(2)))
     assert warnings_in(caplog) == []
+    assert server.wait() == 0
+    assert "different models" not in server.err
 
 
 @pytest.mark.slow

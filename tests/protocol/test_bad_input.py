@@ -28,6 +28,7 @@ from loscar_core.errors import (
 from loscar_core.protocol.messages import Commit, LeaveReason, Ready, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.term_history import Position
+from loscar_core.server.effects import StreamRejected
 from loscar_core.server.phases.base import ServerPhase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
@@ -56,7 +57,7 @@ def test_rejected_hello_changes_nothing(case: str) -> None:
     server.hello(3, **changes)
     assert type(server.error(3)) is error
     assert text in str(server.error(3))
-    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
+    assert [type(rejected.error) for rejected in server.logged(StreamRejected)] == [error]
     server.contribute(2)
     assert server.round == 2
     assert list(server.machine.members.by_peer) == [1, 2]
@@ -85,9 +86,8 @@ CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
     "selection": ({"checksum": 1}, SelectionMismatchError),
     "coordinates": ({"indices": b"\0\xff"}, SelectionMismatchError),
     "bucket": ({"bucket": 1}, MalformedMessageError),
-    "offset": ({"offset": 1}, MalformedMessageError),
-    "far offset": ({"offset": 1 << 40}, MalformedMessageError),
     "too many": ({"values": bytes(36)}, MalformedMessageError),
+    "too few": ({"values": bytes(28)}, MalformedMessageError),
     "half a value": ({"values": bytes(30)}, MalformedMessageError),
     "NaN": ({"values": bad_values(np.nan)}, NonFiniteError),
     "infinity": ({"values": bad_values(-np.inf)}, NonFiniteError),
@@ -103,7 +103,7 @@ def test_rejected_contribution_closes_only_its_own_stream(case: str) -> None:
     server.send(3, replace(server.contribution(5.0), **changes))
     assert type(server.error(3)) is error
     assert str(server.error(3))
-    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
+    assert [type(rejected.error) for rejected in server.logged(StreamRejected)] == [error]
     assert set(server.closed) == {3}
     assert server.machine.members.departures.recent[-1].reason is LeaveReason.REJECTED
     server.contribute(2, 6.0)
@@ -124,7 +124,7 @@ def test_unexpected_message_is_rejected(case: str) -> None:
     act, error = MESSAGES[case]
     server = ScriptedServer().start(1, 2)
     act(server)
-    assert server.machine.members.departures.rejection_counts == {error.__name__: 1}
+    assert [type(rejected.error) for rejected in server.logged(StreamRejected)] == [error]
     assert len(server.closed) == 1
 
 
@@ -172,13 +172,10 @@ def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -
 def test_identical_resent_chunks_are_ignored() -> None:
     server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
     first = server.contribution(1.0)
-    chunks = [replace(first, values=first.values[:8]), replace(first, values=first.values[8:], offset=2)]
     for _ in range(3):
-        for chunk in chunks:
-            server.send(1, chunk)
+        server.send(1, first)
     server.send(2, server.contribution(1.0))  # This completes bucket 0.
-    for chunk in chunks:
-        server.send(1, chunk)
+    server.send(1, first)
     assert not server.closed
     server.send(1, server.contribution(1.0, bucket=1))
     server.send(1, server.contribution(1.0, bucket=1))
@@ -212,24 +209,12 @@ def test_empty_chunk_means_a_bucket_without_progress() -> None:
     np.testing.assert_array_equal(server.machine.replica.vector, server.vector + np.array([0.5] * 3 + [1] * 3))
 
 
-@pytest.mark.parametrize(
-    ("before", "wrong"),
-    [
-        (b"", {"offset": 2, "values": bytes(4)}),
-        (b"", {"values": bytes(12)}),
-        (bytes(12), {"values": b""}),
-        (bytes(8), {"values": b""}),
-        (bytes(8), {"values": b"", "offset": 2}),
-        (None, {"values": b"", "offset": 2}),
-    ],
-)
-def test_empty_chunk_must_be_the_only_chunk_of_its_bucket(before: bytes | None, wrong: dict[str, Any]) -> None:
+@pytest.mark.parametrize(("first", "second"), [(b"", bytes(12)), (bytes(12), b"")])
+def test_empty_bucket_is_not_a_repetition_of_one_with_values(first: bytes, second: bytes) -> None:
     server = ScriptedServer(num_parameters=6, sizes=SMALL).start(1, 2)
-    contribution = server.contribution(1.0)
-    if before is not None:
-        server.send(1, replace(contribution, values=before))
-    server.send(1, replace(contribution, **wrong))
-    assert isinstance(server.error(1), MalformedMessageError)
+    for values in (first, second):
+        server.send(1, replace(server.contribution(), values=values))
+    assert "resent with different bytes" in str(server.error(1))
 
 
 @pytest.mark.parametrize("value", [np.inf, -1e31])
@@ -239,10 +224,9 @@ def test_infinite_or_huge_buffer_values_are_rejected(value: float) -> None:
     assert isinstance(server.error(1), DivergedError)
 
 
-def test_incomplete_bucket_is_discarded_when_its_stream_is_replaced() -> None:
+def test_incomplete_contribution_is_resent_when_its_stream_is_replaced() -> None:
     server = ScriptedServer(sizes=SMALL).start(1, 2)
-    contribution = server.contribution(1.0)
-    server.send(1, replace(contribution, values=contribution.values[:4]))
+    server.send(1, server.contribution(1.0))
     server.hello(3, "w1", term=1, position=Position(1, 0))
     server.ready(3)
     for message in [server.contribution(1.0, bucket=p) for p in range(3)]:

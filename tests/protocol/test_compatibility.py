@@ -18,16 +18,16 @@ from loscar_core.compression.index_coding import encode_indices
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "bc334ec8",
-    "values": "b8353d82",
+    "messages": "10b4969d",
+    "values": "70d078f6",
     "indices": "d8863ca5",
     "selections": "734574ae",
-    "conversation": "fa312652",
+    "conversation": "3c3013a1",
 }
 
 FAILURE_MESSAGE = """the protocol between workers and servers has changed: {}
@@ -119,13 +119,14 @@ def selections() -> list[int]:
             plan = RoundPlan(round_, RoundKind.TRAIN, kind, count, WireDtype.INT8)
             results += [plan.checksum(42, dimension), *(bucket.stop for bucket in plan.buckets(42, dimension))]
             if not plan.is_top_k:
-                results.append(zlib.crc32(plan.indices(42, dimension).astype("<i8")))
+                results.append(zlib.crc32(as_indices(plan.indexer(42, dimension)).astype("<i8")))
     return [*results, *top_k(np.array([1, -3, 2, 3, 0], np.float32), 2).tolist()]
 
 
 def current_checksums() -> dict[str, str]:
     integers = (np.arange(1300) * 37 % 255 - 127).astype(np.float32)
-    values = [(coded := encode(integers, kind)) + decode(coded, kind, integers.size).tobytes() for kind in WireDtype]
+    payloads = {kind: bytes(encode(integers, kind)) for kind in WireDtype}
+    values = [payload + decode(payload, kind, integers.size).tobytes() for kind, payload in payloads.items()]
     indices = np.cumsum(np.arange(900) % 40 + 1)
     samples = {
         "messages": pb.DESCRIPTOR.serialized_pb,

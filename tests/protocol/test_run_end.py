@@ -81,7 +81,7 @@ def test_final_round_waits_for_a_returning_straggler_whose_download_is_cut(downl
     run.cut(slow)
     run.pass_time(1)
     run.turn(fast)
-    run.connect(slow, was_cut=True)
+    run.connect(slow)
     run.run_until_finished()
     assert (
         run.replica.inclusion.latest_for_worker(slow.engine.membership.incarnation).round == run.replica.position.round
@@ -94,7 +94,6 @@ def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None
         max_bucket_size=8,
         min_bucket_size=4,
         alignment=4,
-        max_partial_catch_up=10,
         memory=MemoryLimits(large_model_size=10),
     )
     run = UnstableLinks(161, sizes=sizes, wire_dtype=WireDtype.FLOAT32)
@@ -194,10 +193,8 @@ def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
     assert (server.machine.phase, server.machine.ending.stop_reason, server.round) == ("finished", "enough", 1)
 
 
-@pytest.mark.parametrize(("term", "num_relaying", "stops"), [(0, 3, False), (1, 1, False), (1, 2, True)])
-def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
-    term: int, num_relaying: int, stops: bool
-) -> None:
+@pytest.mark.parametrize(("term", "num_relaying", "stops"), [(0, 3, False), (1, 1, True)])
+def test_relayed_stop_needs_an_earlier_server(term: int, num_relaying: int, stops: bool) -> None:
     """No worker has a join URL with permission to stop the run."""
     server = ScriptedServer()
     hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, server.layout, 0, term=term)

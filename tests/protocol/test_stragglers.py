@@ -14,6 +14,7 @@ from slow_link import FAST_S, LEASE_S, SLOW_S, ConstantSteps, SlowLink
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
@@ -87,11 +88,32 @@ def test_straggler_progress_follows_the_rounds_of_the_run() -> None:
     assert fractions == pytest.approx([run.replica.position.round / 5000] * 2, rel=0.05)
 
 
+def test_straggler_that_missed_a_commit_gets_it_from_its_own_log() -> None:
+    """A round of a sweep changes every block, so without the log the slow link would have to carry the whole model."""
+    run = SlowLink(num_parameters=400, selection=SelectionKind.SWEEP)
+    run.run_until_straggler()
+    worker = run.slow_worker
+    aggregator = run.member(worker).straggler_aggregator
+    assert aggregator is not None
+    run.drain(worker)
+    while aggregator.replica.position == worker.engine.replica.position:
+        run.train(worker)
+        run.run_io_callbacks(worker)
+        run.pass_time(0.1)
+        while worker.stream is not None and worker.stream.up:
+            run.deliver_up(worker)
+    run.cut(worker)
+    stream = run.connect(worker)
+    run.deliver_up(worker)
+    assert [(m.num_replayed, m.stale) for m in stream.down if isinstance(m, CatchUp)] == [(1, ())]
+    run.drain(worker)
+    np.testing.assert_array_equal(worker.engine.replica.vector, aggregator.replica.vector)
+
+
 @pytest.mark.slow
 def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     """This holds however much of its contribution had reached the server."""
-    run = SlowLink(num_parameters=1 << 13, aggregation=Aggregation.MEAN)
-    run.slow_worker.engine.builder.message_bytes = 64
+    run = SlowLink(num_parameters=1 << 13, sizes=TransferSizes(max_bucket_size=512), aggregation=Aggregation.MEAN)
     initial = run.workers[0].live.copy()
     run.run_until_straggler()
     num_interrupted = 0
@@ -108,7 +130,7 @@ def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
         while stream.up:
             run.deliver_up(run.slow_worker)
         catch_ups = [m for m in stream.down if isinstance(m, CatchUp)]
-        assert [m.full for m in catch_ups] == [False]
+        assert [count_values(m.stale) < initial.size for m in catch_ups] == [True]
         assert run.member(run.slow_worker).state is MemberState.STRAGGLER
         run.run_for(run.random.random() * 3 * SLOW_S)
     assert num_interrupted
@@ -266,15 +288,6 @@ def test_link_that_becomes_very_slow_delays_at_most_two_rounds(disconnects: bool
     run.run_for(60)
     assert run.slow_worker.engine.contribution_log.included > included
     assert run.member(run.slow_worker).stats.rounds_missed == missed
-
-
-def test_straggler_does_not_reduce_the_chunk_size_of_other_workers() -> None:
-    run = SlowLink(num_parameters=1 << 16)
-    run.run_until_straggler()
-    sizes = {m.peer: 1 << 14 if m.straggler_aggregator else 1 << 20 for m in run.machine.members.by_peer.values()}
-    run.machine.members.set_chunk_sizes(sizes)
-    assert run.machine.members.chunk_bytes == 1 << 20
-    assert run.member(run.slow_worker).replication.chunk_bytes == 1 << 14
 
 
 @pytest.mark.slow

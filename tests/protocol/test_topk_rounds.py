@@ -25,7 +25,6 @@ from loscar_core.errors import (
 )
 from loscar_core.methods import METHODS, apply_method_config, parse_method
 from loscar_core.methods.merge import MergeKind
-from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.inclusion_table import decode_bitmap
@@ -35,8 +34,7 @@ from loscar_core.protocol.messages import (
     Commit,
     Contribution,
 )
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan, missed_coordinates, plan_round
-from loscar_core.protocol.topk_chunks import SparseBucket
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, plan_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
@@ -56,17 +54,13 @@ def start_server(*peers: int, sizes: TransferSizes = SIZES, **config: Any) -> Sc
     )
 
 
-def contribution_messages(
-    server: ScriptedServer, delta: np.ndarray, message_bytes: int = 1 << 18
-) -> list[Contribution]:
+def contribution_messages(server: ScriptedServer, delta: np.ndarray) -> list[Contribution]:
     """Return the messages that a worker with progress `delta` sends for the open round."""
     current = server.machine.current_round
     assert current is not None
     worker = make_worker_round(current.plan, server.machine.config.seed, D, 0, server.machine.limits.sizes)
     no_buffers = np.empty(0, np.float32)
-    return list(
-        worker.contribute(delta, no_buffers, term=server.machine.terms.current, message_bytes=message_bytes).messages
-    )
+    return list(worker.contribute(delta, no_buffers, term=server.machine.terms.current).messages)
 
 
 def top_indices(delta: np.ndarray, count: int = K) -> list[int]:
@@ -131,15 +125,16 @@ def test_empty_bucket_is_sent_as_an_empty_message() -> None:
     delta = np.zeros(D, np.float32)
     delta[32:39] = 1.0
     messages = contribution_messages(server, delta)
-    assert [(m.bucket, m.total) for m in messages] == [(0, 0), (1, 0), (2, 7)]
+    assert [(m.bucket, m.count) for m in messages] == [(0, 0), (1, 0), (2, 7)]
     for message in messages[:2]:
         server.send(1, message)
     assert server.machine.current_round is not None
     assert server.machine.current_round.fully_contributed_slots() == set()
     server.send(1, messages[2])
     assert server.round == 1
+    assert server.member(1).stats.num_latency_samples == 1
     aggregates = server.received(1, AggregateChunk)
-    assert [(a.bucket, a.total, decode_bitmap(a.included)) for a in aggregates] == [
+    assert [(a.bucket, a.count, decode_bitmap(a.included)) for a in aggregates] == [
         (0, 0, [0]),
         (1, 0, [0]),
         (2, 7, [0]),
@@ -190,32 +185,30 @@ DELTA = np.array([(-1) ** i * (1 + (i * 17) % D) for i in range(D)], np.float32)
 
 def first_multi_value_index(messages: list[Contribution]) -> int:
     """Return the index of the first message with at least two values."""
-    return next(i for i, m in enumerate(messages) if m.total > 1)
+    return next(i for i, m in enumerate(messages) if m.count > 1)
 
 
 BAD_CONTRIBUTIONS: dict[str, tuple[Callable[[Contribution], Contribution], type[LoscarError], str]] = {
     "another selection": (lambda m: replace(m, checksum=m.checksum ^ 1), SelectionMismatchError, "other coordinates"),
     "unknown bucket": (lambda m: replace(m, bucket=3), MalformedMessageError, "below 3, got 3"),
-    "another base": (lambda m: replace(m, base=m.base + 1), MalformedMessageError, "expected indices with base"),
-    "an offset": (lambda m: replace(m, offset=512), MalformedMessageError, "expected a chunk at offset 0, got 512"),
-    "more than K": (lambda m: replace(m, total=K + 1), MalformedMessageError, "the selection has 7 values"),
-    "more than the bucket size": (lambda m: replace(m, total=17), MalformedMessageError, "bucket"),
-    "one less": (lambda m: replace(m, total=m.total - 1), MalformedMessageError, "values"),
-    "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "no number of"),
+    "more than K": (lambda m: replace(m, count=K + 1), MalformedMessageError, "the selection has 7 values"),
+    "more than the bucket size": (lambda m: replace(m, count=17), MalformedMessageError, "bucket"),
+    "one less": (lambda m: replace(m, count=m.count - 1), MalformedMessageError, "indices"),
+    "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "values take"),
     "fewer indices": (lambda m: replace(m, indices=m.indices[:-1]), MalformedMessageError, "ind"),
     "no indices": (lambda m: replace(m, indices=b""), MalformedMessageError, "0 bytes of indices"),
     "repeated indices": (
         # Coded gaps cannot be negative, so a repeated index decodes to an index out of range.
-        lambda m: replace(m, indices=encode_indices(np.arange(m.total) + 16, 1 << 10)),
+        lambda m: replace(m, indices=encode_indices(np.arange(m.count) + 16, 1 << 10)),
         MalformedMessageError,
         "",
     ),
     "NaN": (
-        lambda m: replace(m, values=np.full(m.total, np.nan, np.float32).tobytes()),
+        lambda m: replace(m, values=np.full(m.count, np.nan, np.float32).tobytes()),
         NonFiniteError,
         "not finite",
     ),
-    "huge values": (lambda m: replace(m, values=np.full(m.total, 2e30, np.float32).tobytes()), DivergedError, "beyond"),
+    "huge values": (lambda m: replace(m, values=np.full(m.count, 2e30, np.float32).tobytes()), DivergedError, "beyond"),
 }
 
 
@@ -258,10 +251,10 @@ def test_contribution_must_have_exactly_k_values() -> None:
         assert plan is not None
         other = make_worker_round(replace(plan, count=k), 0, D, 0, SIZES)
         good = contribution_messages(server, delta)
-        chunks = other.contribute(delta, np.empty(0, np.float32), message_bytes=1 << 18).messages
+        chunks = other.contribute(delta, np.empty(0, np.float32)).messages
         for message, chunk in zip(good, chunks, strict=True):
             assert server.error(1) is None
-            corrupted = replace(message, values=chunk.values, indices=chunk.indices, total=chunk.total)
+            corrupted = replace(message, values=chunk.values, indices=chunk.indices, count=chunk.count)
             server.send(1, corrupted)
             if message.bucket == last_bucket:
                 break
@@ -276,19 +269,17 @@ def test_resent_chunk_is_accepted_only_if_identical() -> None:
         server.send(1, message)
         server.send(2, message)
     assert server.error(1) is None
-    at = next(i for i, m in enumerate(good) if m.total)
-    server.send(1, replace(good[at], values=np.zeros(good[at].total, np.float32).tobytes()))
+    at = next(i for i, m in enumerate(good) if m.count)
+    server.send(1, replace(good[at], values=np.zeros(good[at].count, np.float32).tobytes()))
     assert "resent with different bytes" in str(server.error(1))
-    server.send(2, replace(good[at], total=good[at].total + 1))
-    assert "different number of values" in str(server.error(2))
+    server.send(2, replace(good[at], indices=good[at].indices + b"0"))
+    assert "resent with different bytes" in str(server.error(2))
 
 
 def test_incomplete_contribution_is_resent_after_a_reconnection() -> None:
-    server = start_server(1, 2, sizes=replace(SIZES, alignment=1))
-    good = contribution_messages(server, DELTA, message_bytes=1)
-    assert len(good) == K + sum(m.total == 0 for m in good)
-    cut = next(i for i, m in enumerate(good) if m.offset > 0)
-    for message in good[:cut]:
+    server = start_server(1, 2)
+    good = contribution_messages(server, DELTA)
+    for message in good[:-1]:
         server.send(1, message)
     hello = server.member(1).hello
     server.drop(1)
@@ -326,13 +317,6 @@ def test_full_density_needs_no_indices() -> None:
     assert few.indexer(0, D) == slice(0, D)
 
 
-def test_missed_coordinates_are_unknown_after_a_top_k_round() -> None:
-    top_k_plan = RoundPlan(2, RoundKind.TRAIN, SelectionKind.TOPK, 1, WireDtype.FLOAT32)
-    shared_plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 1, WireDtype.FLOAT32)
-    assert missed_coordinates(0, 1000, (shared_plan, top_k_plan), SIZES) is None
-    assert missed_coordinates(0, 1000, (shared_plan,), SIZES) is not None
-
-
 # --- The worker ---------------------------------------------------------------------------------------------
 
 
@@ -359,12 +343,10 @@ def contribute_to_first_round(run: Cluster) -> SimWorker:
 
 BAD_AGGREGATES: dict[str, Callable[[AggregateChunk], AggregateChunk]] = {
     "without coordinates": lambda a: replace(a, indices=b""),
-    "another base": lambda a: replace(a, base=a.base + 1),
-    "another total": lambda a: replace(a, total=a.total - 1),
+    "another total": lambda a: replace(a, count=a.count - 1),
     "unknown bucket": lambda a: replace(a, bucket=3),
-    "another offset": lambda a: replace(a, offset=a.offset + 1),
     "fewer values": lambda a: replace(a, values=a.values[:-4]),
-    "NaN": lambda a: replace(a, values=np.full(a.total, np.nan, np.float32).tobytes()),
+    "NaN": lambda a: replace(a, values=np.full(a.count, np.nan, np.float32).tobytes()),
 }
 
 
@@ -374,7 +356,7 @@ def test_worker_rejects_an_invalid_aggregate(case: str) -> None:
     assert first.stream is not None
     before = first.engine.replica.vector.copy()
     for message in first.stream.down:
-        if isinstance(message, AggregateChunk) and message.total > 1:
+        if isinstance(message, AggregateChunk) and message.count > 1:
             with pytest.raises((MalformedMessageError, NonFiniteError)):
                 first.engine.on_message(BAD_AGGREGATES[case](message))
             break
@@ -397,7 +379,7 @@ def test_worker_rejects_an_aggregate_that_falsely_claims_to_include_it() -> None
             # Replace the aggregate with the other worker's contribution.
             other_chunk = next(m for m in second.messages if m.bucket == message.bucket)
             first.engine.on_message(
-                replace(message, values=other_chunk.values, indices=other_chunk.indices, total=other_chunk.total)
+                replace(message, values=other_chunk.values, indices=other_chunk.indices, count=other_chunk.count)
             )
         elif message is not commit:
             first.engine.on_message(message)
@@ -415,15 +397,15 @@ def test_merge_covers_the_union_of_all_selections(kind: MergeKind) -> None:
     records = [w.engine.contribution_log.records[1] for w in run.workers]
     assert first.stream is not None
     effects = [effect for message in first.stream.down for effect in first.engine.on_message(message)]
-    [update] = [replace(e, new_replica=e.new_replica.copy()) for e in effects if isinstance(e, AggregateUpdate)]
+    [update] = [e for e in effects if isinstance(e, AggregateUpdate)]
     first.session.communicator.deliver_to_training_thread(effects)
     union = np.union1d(records[0].indices, records[1].indices)
-    assert update.indices is not None
+    assert isinstance(update.indices, np.ndarray)
     assert update.indices.tolist() == union.tolist()
     sent = np.zeros(D, np.float32)
     sent[records[0].indices] = records[0].sent
     assert update.sent is not None
-    assert update.sent.tobytes() == sent[union].tobytes()
+    assert update.sent.decode().tobytes() == sent[union].tobytes()
     mean = np.zeros(D, np.float32)
     for record in records:
         mean[record.indices] += record.sent
@@ -437,23 +419,21 @@ def test_merge_covers_the_union_of_all_selections(kind: MergeKind) -> None:
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.integers(0, 1 << 30), st.sampled_from(list(WireDtype)), st.integers(1, D - 1), st.sampled_from([1, 64, 4096]))
-def test_contribution_record_matches_the_decoded_messages(
-    seed: int, wire_dtype: WireDtype, count: int, message_bytes: int
-) -> None:
+@given(st.integers(0, 1 << 30), st.sampled_from(list(WireDtype)), st.integers(1, D - 1))
+def test_contribution_record_matches_the_decoded_messages(seed: int, wire_dtype: WireDtype, count: int) -> None:
     rng = np.random.default_rng(seed)
     delta = rng.normal(size=D).astype(np.float32) * rng.integers(0, 2, D).astype(np.float32)
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.TOPK, count, wire_dtype)
     worker = make_worker_round(plan, 1, D, 0, SIZES)
-    record = worker.contribute(delta, np.empty(0, np.float32), message_bytes=message_bytes)
+    record = worker.contribute(delta, np.empty(0, np.float32))
     assert record.indices.tolist() == top_indices(delta, count)
     assert record.sent_all_progress == (np.count_nonzero(delta) < count)
     server = make_worker_round(plan, 1, D, 0, SIZES)
     for m in record.messages:
-        server.add_chunk(AggregateChunk(1, m.bucket, m.offset, m.values, b"", m.indices, m.base, m.total))
+        server.add_chunk(AggregateChunk(1, m.bucket, m.values, b"", m.indices, m.count))
     assert server.is_complete
     assert server.indexer.tolist() == top_indices(delta, count)  # type: ignore[union-attr]
-    assert server.delta.tobytes() == record.sent.tobytes()
+    assert server.aggregate.decode().tobytes() == record.sent.tobytes()
     assert [(p.start, p.stop) for p in record.buckets][-1][1] == count
 
 
@@ -481,7 +461,7 @@ def test_update_reports_the_coordinates_whose_progress_was_sent() -> None:
         first.live[:] = first.engine.replica.vector
 
 
-def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
+def test_worker_that_missed_a_top_k_round_too_large_for_the_log_gets_a_full_snapshot() -> None:
     run = cluster_of(3)
     absent = run.workers[2]
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 2)
@@ -493,7 +473,7 @@ def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
         run.deliver_up(absent)
     assert absent.stream is not None
     [catch_up] = [m for m in absent.stream.down if isinstance(m, CatchUp)]
-    assert not catch_up.full  # The worker has missed no round.
+    assert catch_up.is_empty  # The worker has missed no round.
     run.cut(absent)
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round > last_round)
     run.connect(absent)
@@ -501,7 +481,7 @@ def test_worker_that_missed_a_top_k_round_gets_a_full_snapshot() -> None:
         run.deliver_up(absent)
     assert absent.stream is not None
     [catch_up] = [m for m in absent.stream.down if isinstance(m, CatchUp)]
-    assert catch_up.full
+    assert catch_up.stale[0].stop - catch_up.stale[0].start == absent.live.size
     run.run()
     run.check_end()
 
@@ -546,27 +526,6 @@ def test_checkpoint_with_an_inconsistent_contribution_is_rejected(
         decode_worker_state(encode_worker_state(export_worker(first.engine)), SIZES)
 
 
-def test_sparse_bucket_copies_values_out_of_a_large_message() -> None:
-    bucket = Bucket(0, 0, 16, alignment=2)
-    padded = bytearray(1 << 16)
-    values = np.array([1.0, 2.0], "<f4")
-    padded[100:108] = values.tobytes()
-    sparse = SparseBucket(bucket, WireDtype.FLOAT32, 4)
-    for offset in (0, 2):
-        indices = encode_indices(np.array([0, 1]), 16 - offset)
-        sparse.add(AggregateChunk(1, 0, offset, memoryview(bytes(padded))[100:108], b"", indices, sparse._next_base, 4))
-    assert all(chunk.base is None for chunk in sparse._values), "a view would keep the entire message alive"
-    assert sparse.concatenate()[1].tolist() == [1.0, 2.0, 1.0, 2.0]
-
-
-def test_sparse_bucket_rejects_an_unaligned_chunk() -> None:
-    sparse = SparseBucket(Bucket(0, 0, 16, alignment=2), WireDtype.FLOAT32, 3)
-    one = np.ones(1, np.float32).tobytes()
-    with pytest.raises(MalformedMessageError, match="a chunk has 1 values, but 3 are missing"):
-        sparse.add(AggregateChunk(1, 0, 0, one, b"", encode_indices(np.array([0]), 16), 0, 3))
-    assert sparse.filled == 0
-
-
 @pytest.mark.parametrize("wire_dtype", WireDtype)
 def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> None:
     """The progress spans twelve orders of magnitude. The worker reports completion once the rest is negligible."""
@@ -575,7 +534,7 @@ def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> Non
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.TOPK, K, wire_dtype)
     for _ in range({WireDtype.INT1: 600, WireDtype.INT2: 200}.get(wire_dtype, 60)):
         no_buffers = np.empty(0, np.float32)
-        record = make_worker_round(plan, 1, D, 0, SIZES).contribute(unsent.copy(), no_buffers, message_bytes=1 << 18)
+        record = make_worker_round(plan, 1, D, 0, SIZES).contribute(unsent.copy(), no_buffers)
         if record.sent_all_progress:
             break
         unsent[record.indexer] -= record.sent

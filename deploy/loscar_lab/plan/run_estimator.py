@@ -22,7 +22,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, resolve_num_coordinates
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan, SimulationResult
@@ -86,7 +86,7 @@ class ClusterScenario:
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
 
     def __post_init__(self) -> None:
-        if self.config.selection in TOP_K_SELECTIONS:
+        if self.config.selection is SelectionKind.TOPK:
             raise ConfigError(f"--selection {self.config.selection.value} cannot be planned: use sweep, random or all")
 
     @property
@@ -221,23 +221,17 @@ class RunEstimate:
 
         A worker holds a replica, the indices, values and payloads of a few rounds, and the averages
         that arrive during one step. The server holds the global model, a copy for downloads, and all updates of a
-        round. Depending on the model's size, a worker also holds the sum of its unconfirmed updates, and the server
-        holds the error-feedback residual and a copy of the model for each straggler.
+        round. Depending on the model's size, the server also holds the error-feedback residual and a copy of the model
+        for each straggler.
         """
         d, k = self.scenario.num_parameters, self.coordinates
         policy = MemoryPolicy.for_model(d)
         low_precision = self.scenario.config.wire_dtype is not WireDtype.FLOAT32
         selection_bytes = 19 * k if self.scenario.config.selection is SelectionKind.RANDOM else 0
         pending_values = min(d, k * max(group.step_s for group in self.scenario.groups) / self.round_s)
-        if policy.spills_to_disk:  # Pending values take two bytes each, and the excess goes to disk.
-            pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d) / 2
-        worker = (
-            (8 if policy.keeps_unconfirmed_sum else 4) * d
-            + 36 * k
-            + round(4 * pending_values)
-            + 3 * self.payload
-            + selection_bytes
-        )
+        if policy.spills_to_disk:  # The excess of pending values goes to disk.
+            pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d)
+        worker = 4 * d + 36 * k + round(4 * pending_values) + 3 * self.payload + selection_bytes
         server = (
             (12 if low_precision and not policy.residual_on_disk else 8) * d
             + (16 if low_precision else 12) * k
@@ -245,7 +239,7 @@ class RunEstimate:
             + selection_bytes
         )
         replicas = min(self.num_stragglers, policy.max_stragglers_in_memory)  # The others are on disk.
-        return PeakMemory(worker, server + 4 * k * self.scenario.workers + 4 * d * replicas)
+        return PeakMemory(worker, server + self.payload * self.scenario.workers + 4 * d * replicas)
 
 
 class _ProxyTask(Task):
@@ -288,7 +282,6 @@ def _simulate(
     sizes = replace(
         defaults,
         max_bucket_size=bucket_size,
-        max_partial_catch_up=defaults.max_partial_catch_up * proxy_size // size,
         memory=replace(
             defaults.memory,
             large_model_size=large_model_size,

@@ -21,15 +21,16 @@ from dataclasses import replace
 
 import numpy as np
 
+from loscar_core.compression.dtypes import block_norms
+from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, Indexer, SelectionKind, indexer_size
+from loscar_core.selection.selectors import Indexer, SelectionKind, indexer_size
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.rare_rows import Progress
-from loscar_core.server.aggregation.update_rule import block_norms, decoded
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
@@ -72,7 +73,7 @@ def straggler_unsupported_reason(aggregator: SyncAggregator) -> str | None:
     config = aggregator.config
     if config.has_fixed_sync_schedule:
         return "fixed local or overlap steps ask for rounds in which all workers take part"
-    if config.selection in TOP_K_SELECTIONS:
+    if config.selection is SelectionKind.TOPK:
         return "top-k rounds cover only the coordinates that their own workers select"
     return None
 
@@ -99,7 +100,7 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
         return None
     slowest = members[-1]
     latency_s, num_samples = slowest.stats.recent_latency_s, slowest.stats.rounds_contributed
-    if aggregator.memory_policy.avoids_snapshots and slowest not in aggregator.late_members:
+    if aggregator.memory_policy.spills_to_disk and slowest not in aggregator.late_members:
         # A wrong demotion costs a replica and a full snapshot, so a brief slowdown must not cause one.
         latency_s = min(latency_s, slowest.stats.latency_s)
         num_samples = min(num_samples, slowest.stats.num_latency_samples)
@@ -181,9 +182,7 @@ class StragglerAggregator(Aggregator):
         """Return the messages of the open round. The end is not announced until the synchronous rounds have ended."""
         return [] if self.ended and not self._sync.ended else super().messages_announcing_open_round(elapsed_s)
 
-    def aggregate_received_buckets(
-        self, term: int, elapsed_s: float, now: float, message_bytes: int
-    ) -> list[ServerMessage]:
+    def aggregate_received_buckets(self, term: int, elapsed_s: float, now: float) -> list[ServerMessage]:
         """Close the buckets that the straggler has completed, and return the replies.
 
         After the last bucket, add the update to the server's error-feedback residual, commit the worker's round and
@@ -196,9 +195,7 @@ class StragglerAggregator(Aggregator):
         received = [
             bucket for bucket in accumulator.unaggregated_buckets() if accumulator.has_received_bucket(slot, bucket)
         ]
-        messages: list[ServerMessage] = [
-            chunk for bucket in received for chunk in accumulator.aggregate_bucket(bucket, message_bytes)
-        ]
+        messages: list[ServerMessage] = [accumulator.aggregate_bucket(bucket) for bucket in received]
         if not accumulator.is_complete:
             return messages
         round_ = accumulator.plan.round
@@ -206,6 +203,7 @@ class StragglerAggregator(Aggregator):
         self.async_applied = {incarnation: InclusionEntry(sync.replica.position.round, included, round_)}
         sync.apply_async_update(accumulator.indexer, accumulator.progress, incarnation, self.async_applied[incarnation])
         accumulator.commit(term, sync.members.slots.roster)
+        self.log.append(round_, accumulator.aggregated_chunks())
         sync.replica.steps = self.replica.steps = max(sync.replica.steps, self.replica.steps)
         self.replica.inclusion.record_async(self.async_applied)
         last = [entry.plan for entry in self.replica.history.last(MAX_ASYNC_FINAL_ROUNDS)]
@@ -240,10 +238,10 @@ class _AsyncAccumulator(RoundAccumulator):
             noise_norms = MAX_REPLY_SHRINKAGE * np.maximum(norms, own.norms)
             # That much noise can also explain real training, so the straggler's low speed must not make their rows
             # seem short. It counts only as far as an update of few rows shows that the data differs between rows.
-            is_nonzero = decoded(own.update, others.size) != 0
+            is_nonzero = own.update.decode() != 0
             is_trained = np.logical_or.reduceat(is_nonzero, self._rows.starts(selected))
             speed = min(1.0, own.speed * is_trained.size / max(1, int(is_trained.sum())))
-            progress[-1] = Progress(others, norms, speed, noise_norms=noise_norms)
+            progress[-1] = Progress(EncodedVector.from_float32(others), norms, speed, noise_norms=noise_norms)
         return progress
 
     def _aggregate(self, state: BucketSum, out: Floats) -> None:

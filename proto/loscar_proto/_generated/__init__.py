@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "277195bb579989e64ce276f815dfb750986a9efb399fa3db69c947dc6dbed6bd"
+SHA256 = "1ba12c935cf838c832bb1e0e9856ac615405995bb814863717f828d89a5ea89e"

@@ -30,7 +30,7 @@ SNAPSHOT_KIND_CATCH_UP: SnapshotKind
 SNAPSHOT_KIND_REPLICA: SnapshotKind
 
 class WorkerMessage(_message.Message):
-    __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "all_reduce", "receipt")
+    __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "frame")
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -40,8 +40,7 @@ class WorkerMessage(_message.Message):
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_HEADER_FIELD_NUMBER: _ClassVar[int]
-    ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
-    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    FRAME_FIELD_NUMBER: _ClassVar[int]
     contribution: Contribution
     heartbeat: Heartbeat
     hello: Hello
@@ -51,12 +50,11 @@ class WorkerMessage(_message.Message):
     stop_run: StopRun
     leave: Leave
     snapshot_header: SnapshotHeader
-    all_reduce: AllReduceChunk
-    receipt: Receipt
-    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+    frame: Frame
+    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "all_reduce", "receipt", "batched")
+    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "frame", "batched")
     AGGREGATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -69,8 +67,7 @@ class ServerMessage(_message.Message):
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LOG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
-    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    FRAME_FIELD_NUMBER: _ClassVar[int]
     BATCHED_FIELD_NUMBER: _ClassVar[int]
     aggregate_chunk: AggregateChunk
     commit: Commit
@@ -84,10 +81,19 @@ class ServerMessage(_message.Message):
     goodbye: Goodbye
     stop_run: StopRun
     log_message: LogMessage
-    all_reduce: AllReduceResult
-    receipt: Receipt
+    frame: Frame
     batched: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+
+class Frame(_message.Message):
+    __slots__ = ("receipt", "fragment", "resume")
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
+    RESUME_FIELD_NUMBER: _ClassVar[int]
+    receipt: Receipt
+    fragment: Fragment
+    resume: Resume
+    def __init__(self, receipt: _Optional[_Union[Receipt, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ...) -> None: ...
 
 class Receipt(_message.Message):
     __slots__ = ("received_bytes", "timestamp_ns")
@@ -96,6 +102,26 @@ class Receipt(_message.Message):
     received_bytes: int
     timestamp_ns: int
     def __init__(self, received_bytes: _Optional[int] = ..., timestamp_ns: _Optional[int] = ...) -> None: ...
+
+class Fragment(_message.Message):
+    __slots__ = ("data", "is_first", "is_last")
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    is_first: bool
+    is_last: bool
+    def __init__(self, data: _Optional[bytes] = ..., is_first: bool = ..., is_last: bool = ...) -> None: ...
+
+class Resume(_message.Message):
+    __slots__ = ("stream_id", "received_bytes", "call_number")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CALL_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    stream_id: bytes
+    received_bytes: int
+    call_number: int
+    def __init__(self, stream_id: _Optional[bytes] = ..., received_bytes: _Optional[int] = ..., call_number: _Optional[int] = ...) -> None: ...
 
 class TensorSpec(_message.Message):
     __slots__ = ("name", "shape", "dtype", "non_persistent", "fingerprint", "aliases")
@@ -200,7 +226,7 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step")
+    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step", "start_id")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
@@ -222,6 +248,7 @@ class RunConfig(_message.Message):
     SPLIT_WORK_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     OUTER_STEP_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
     seed: int
     density: float
     selection: int
@@ -243,10 +270,11 @@ class RunConfig(_message.Message):
     split_work: bool
     steps: int
     outer_step: str
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ...) -> None: ...
+    start_id: int
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "uses_receipts", "is_bandwidth_limited", "was_cut")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -263,14 +291,8 @@ class Hello(_message.Message):
     ANY_RUN_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
-    SECRET_FIELD_NUMBER: _ClassVar[int]
-    PREVIOUS_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
-    ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
-    INCLUSION_FIELD_NUMBER: _ClassVar[int]
-    USES_RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
-    WAS_CUT_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -287,43 +309,39 @@ class Hello(_message.Message):
     any_run: bool
     partial_snapshot: PartialSnapshot
     shard: Shard
-    secret: bytes
-    previous_checksum: int
     config: RunConfig
-    elapsed_s: float
-    inclusion: InclusionTable
-    uses_receipts: bool
     is_bandwidth_limited: bool
-    was_cut: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., uses_receipts: bool = ..., is_bandwidth_limited: bool = ..., was_cut: bool = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ...) -> None: ...
+
+class Block(_message.Message):
+    __slots__ = ("start", "stop")
+    START_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    start: int
+    stop: int
+    def __init__(self, start: _Optional[int] = ..., stop: _Optional[int] = ...) -> None: ...
 
 class PartialSnapshot(_message.Message):
-    __slots__ = ("position", "digest", "filled", "sparse", "replay")
+    __slots__ = ("position", "digest", "stale")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    FILLED_FIELD_NUMBER: _ClassVar[int]
-    SPARSE_FIELD_NUMBER: _ClassVar[int]
-    REPLAY_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
-    filled: int
-    sparse: bool
-    replay: bool
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ..., sparse: bool = ..., replay: bool = ...) -> None: ...
+    stale: _containers.RepeatedCompositeFieldContainer[Block]
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits")
+    __slots__ = ("term", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "indices", "count", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     OVERLAP_STEPS_FIELD_NUMBER: _ClassVar[int]
     INDICES_FIELD_NUMBER: _ClassVar[int]
-    BASE_FIELD_NUMBER: _ClassVar[int]
-    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     UPDATE_STEPS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_PER_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -334,14 +352,12 @@ class Contribution(_message.Message):
     term: int
     round: int
     bucket: int
-    offset: int
     values: bytes
     checksum: int
     local_steps: int
     overlap_steps: int
     indices: bytes
-    base: int
-    total: int
+    count: int
     total_steps: int
     update_steps: int
     samples_per_step: int
@@ -349,10 +365,10 @@ class Contribution(_message.Message):
     missed_steps: int
     loss: float
     num_edits: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., count: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "final_mask_fingerprint", "step_offset", "work")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
@@ -367,6 +383,7 @@ class WorkerReport(_message.Message):
     OVERHEAD_S_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     BATCH_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    FINAL_MASK_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     STEP_OFFSET_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     steps: int
@@ -383,9 +400,10 @@ class WorkerReport(_message.Message):
     overhead_s: float
     device: str
     batch_fingerprint: int
+    final_mask_fingerprint: int
     step_offset: int
     work: WorkReport
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ...) -> None: ...
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., final_mask_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ...) -> None: ...
 
 class WorkReport(_message.Message):
     __slots__ = ("batches", "amount", "alone_s", "total_steps", "script", "validation")
@@ -414,24 +432,22 @@ class Validation(_message.Message):
     def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
 class DataAssignment(_message.Message):
-    __slots__ = ("name", "length", "seed", "is_itemized", "low_watermark", "trained", "assigned", "requested")
+    __slots__ = ("name", "length", "seed", "is_itemized", "trained", "leased", "requested")
     NAME_FIELD_NUMBER: _ClassVar[int]
     LENGTH_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     IS_ITEMIZED_FIELD_NUMBER: _ClassVar[int]
-    LOW_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     TRAINED_FIELD_NUMBER: _ClassVar[int]
-    ASSIGNED_FIELD_NUMBER: _ClassVar[int]
+    LEASED_FIELD_NUMBER: _ClassVar[int]
     REQUESTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     length: int
     seed: int
     is_itemized: bool
-    low_watermark: int
     trained: _containers.RepeatedScalarFieldContainer[int]
-    assigned: _containers.RepeatedScalarFieldContainer[int]
+    leased: _containers.RepeatedScalarFieldContainer[int]
     requested: int
-    def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., low_watermark: _Optional[int] = ..., trained: _Optional[_Iterable[int]] = ..., assigned: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., trained: _Optional[_Iterable[int]] = ..., leased: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
 
 class MicroBatchLedger(_message.Message):
     __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks")
@@ -630,48 +646,42 @@ class SnapshotRequest(_message.Message):
     def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
-    __slots__ = ("position", "digest", "term_history", "base_round", "plans", "full", "inclusion", "recent_rounds", "members", "resume_offset", "buffers", "residual_lost_round", "replay", "steps")
+    __slots__ = ("position", "digest", "term_history", "base_round", "inclusion", "recent_rounds", "members", "residual_lost_round", "steps", "resumes", "num_replayed", "stale")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
     BASE_ROUND_FIELD_NUMBER: _ClassVar[int]
-    PLANS_FIELD_NUMBER: _ClassVar[int]
-    FULL_FIELD_NUMBER: _ClassVar[int]
     INCLUSION_FIELD_NUMBER: _ClassVar[int]
     RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    RESUME_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    BUFFERS_FIELD_NUMBER: _ClassVar[int]
     RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    REPLAY_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
+    RESUMES_FIELD_NUMBER: _ClassVar[int]
+    NUM_REPLAYED_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
     term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
     base_round: int
-    plans: _containers.RepeatedCompositeFieldContainer[Plan]
-    full: bool
     inclusion: InclusionTable
     recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     members: int
-    resume_offset: int
-    buffers: int
     residual_lost_round: int
-    replay: bool
     steps: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., full: bool = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., resume_offset: _Optional[int] = ..., buffers: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., replay: bool = ..., steps: _Optional[int] = ...) -> None: ...
+    resumes: bool
+    num_replayed: int
+    stale: _containers.RepeatedCompositeFieldContainer[Block]
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., steps: _Optional[int] = ..., resumes: bool = ..., num_replayed: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class OpenRound(_message.Message):
-    __slots__ = ("plan", "elapsed_s", "pause_ms", "resend_from")
+    __slots__ = ("plan", "elapsed_s", "pause_ms")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
-    RESEND_FROM_FIELD_NUMBER: _ClassVar[int]
     plan: Plan
     elapsed_s: float
     pause_ms: int
-    resend_from: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ..., resend_from: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ...) -> None: ...
 
 class SlotAssignment(_message.Message):
     __slots__ = ("slot", "incarnation")
@@ -688,24 +698,20 @@ class RosterChange(_message.Message):
     def __init__(self, slots: _Optional[_Iterable[_Union[SlotAssignment, _Mapping]]] = ...) -> None: ...
 
 class AggregateChunk(_message.Message):
-    __slots__ = ("round", "bucket", "offset", "values", "included", "indices", "base", "total")
+    __slots__ = ("round", "bucket", "values", "included", "indices", "count")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     INCLUDED_FIELD_NUMBER: _ClassVar[int]
     INDICES_FIELD_NUMBER: _ClassVar[int]
-    BASE_FIELD_NUMBER: _ClassVar[int]
-    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
     round: int
     bucket: int
-    offset: int
     values: bytes
     included: bytes
     indices: bytes
-    base: int
-    total: int
-    def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
+    count: int
+    def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ..., indices: _Optional[bytes] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Commit(_message.Message):
     __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "async_applied", "steps")
@@ -803,44 +809,8 @@ class StopReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class AllReduceChunk(_message.Message):
-    __slots__ = ("call_id", "label", "size", "dtype", "timeout_s", "at_least", "offset", "values")
-    CALL_ID_FIELD_NUMBER: _ClassVar[int]
-    LABEL_FIELD_NUMBER: _ClassVar[int]
-    SIZE_FIELD_NUMBER: _ClassVar[int]
-    DTYPE_FIELD_NUMBER: _ClassVar[int]
-    TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
-    AT_LEAST_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
-    VALUES_FIELD_NUMBER: _ClassVar[int]
-    call_id: int
-    label: str
-    size: int
-    dtype: str
-    timeout_s: float
-    at_least: int
-    offset: int
-    values: bytes
-    def __init__(self, call_id: _Optional[int] = ..., label: _Optional[str] = ..., size: _Optional[int] = ..., dtype: _Optional[str] = ..., timeout_s: _Optional[float] = ..., at_least: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ...) -> None: ...
-
-class AllReduceResult(_message.Message):
-    __slots__ = ("call_id", "offset", "values", "num_workers", "included", "error")
-    CALL_ID_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
-    VALUES_FIELD_NUMBER: _ClassVar[int]
-    NUM_WORKERS_FIELD_NUMBER: _ClassVar[int]
-    INCLUDED_FIELD_NUMBER: _ClassVar[int]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
-    call_id: int
-    offset: int
-    values: bytes
-    num_workers: int
-    included: bool
-    error: str
-    def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
-
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account", "finish_reason")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -867,6 +837,7 @@ class SavedState(_message.Message):
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     DROPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    FINISH_REASON_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
@@ -879,7 +850,8 @@ class SavedState(_message.Message):
     micro_batches: MicroBatchLedger
     dropped_steps: _containers.ScalarMap[str, int]
     account: RunAccount
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ...) -> None: ...
+    finish_reason: str
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ..., finish_reason: _Optional[str] = ...) -> None: ...
 
 class RunAccount(_message.Message):
     __slots__ = ("workers", "warnings", "validation", "script", "total_steps", "outage_s")
@@ -916,36 +888,32 @@ class WorkerAccount(_message.Message):
     def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., current: _Optional[_Union[WorkReport, _Mapping]] = ..., earlier: _Optional[_Union[WorkReport, _Mapping]] = ..., loss: _Optional[float] = ..., joined_s: _Optional[float] = ..., advanced_s: _Optional[float] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
-    __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down", "step_offset")
+    __slots__ = ("format", "run", "name", "worker_id", "slot", "contributions", "sent", "included", "deferred", "bytes_up", "bytes_down", "step_offset")
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
-    SECRET_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
     INCLUDED_FIELD_NUMBER: _ClassVar[int]
     DEFERRED_FIELD_NUMBER: _ClassVar[int]
-    UNCONFIRMED_SUMS_FIELD_NUMBER: _ClassVar[int]
-    TERM_START_S_FIELD_NUMBER: _ClassVar[int]
     BYTES_UP_FIELD_NUMBER: _ClassVar[int]
     BYTES_DOWN_FIELD_NUMBER: _ClassVar[int]
     STEP_OFFSET_FIELD_NUMBER: _ClassVar[int]
     format: int
     run: SavedState
     name: str
-    secret: bytes
+    worker_id: bytes
     slot: int
     contributions: _containers.RepeatedCompositeFieldContainer[SavedContribution]
     sent: int
     included: int
     deferred: int
-    unconfirmed_sums: _containers.RepeatedCompositeFieldContainer[SavedUnconfirmedSum]
-    term_start_s: float
     bytes_up: int
     bytes_down: int
     step_offset: int
-    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., secret: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., unconfirmed_sums: _Optional[_Iterable[_Union[SavedUnconfirmedSum, _Mapping]]] = ..., term_start_s: _Optional[float] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., step_offset: _Optional[int] = ...) -> None: ...
+    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., worker_id: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., step_offset: _Optional[int] = ...) -> None: ...
 
 class SavedContribution(_message.Message):
     __slots__ = ("plan", "message_sizes", "subtracted_mask", "decided", "sent_all_progress", "terms", "outcomes", "async_applied")
@@ -973,15 +941,3 @@ class SavedContribution(_message.Message):
     outcomes: _containers.ScalarMap[int, bytes]
     async_applied: int
     def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., message_sizes: _Optional[_Iterable[int]] = ..., subtracted_mask: _Optional[bytes] = ..., decided: bool = ..., sent_all_progress: bool = ..., terms: _Optional[_Iterable[int]] = ..., outcomes: _Optional[_Mapping[int, bytes]] = ..., async_applied: _Optional[int] = ...) -> None: ...
-
-class SavedUnconfirmedSum(_message.Message):
-    __slots__ = ("term", "term_start_s", "first_round", "count")
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    TERM_START_S_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
-    term: int
-    term_start_s: float
-    first_round: int
-    count: int
-    def __init__(self, term: _Optional[int] = ..., term_start_s: _Optional[float] = ..., first_round: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...

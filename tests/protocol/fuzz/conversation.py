@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 
 import numpy as np
@@ -69,7 +69,7 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     ),
     (
         WITH_BUFFERS,
-        RunConfig(density=1.0, local_steps=1, selection=SelectionKind.ALL, wire_dtype=WireDtype.FLOAT16, rounds=6),
+        RunConfig(density=1.0, local_steps=1, selection=SelectionKind.ALL, wire_dtype=WireDtype.BFLOAT16, rounds=6),
         LIMITS,
     ),
     (
@@ -126,7 +126,7 @@ class WorkerTarget:
         if opened is None or opened.contributed or self.ended:
             return
         engine = self.engine
-        values = engine.replica.gather(opened.plan, opened.indices, 0, opened.indices.size) + np.float32(0.25)
+        values = engine.replica.gather(opened.indexer) + np.float32(0.25)
         buffers = engine.replica.buffers.copy()
         try:
             self.send(engine.make_contribution(opened, values, buffers, 1, 0) or [])
@@ -166,6 +166,7 @@ class ServerTarget:
         self.now = 0.0
         self.machine = ServerStateMachine(config, limits, RUN_ID, self.now)
         self.closed: set[int] = set()
+        self.rejections: Counter[str] = Counter()
         self.sent: dict[int, deque[bytes]] = {peer: deque(maxlen=64) for peer in range(PEERS)}
 
     def message(self, peer: int, data: bytes) -> None:
@@ -204,6 +205,8 @@ class ServerTarget:
                         self.sent[peer].append(payload)
                 case fx.CloseStream(peer, _, _):
                     self.closed.add(peer)
+                case fx.StreamRejected(_, error):
+                    self.rejections[type(error).__name__] += 1
                 case _:
                     pass
 

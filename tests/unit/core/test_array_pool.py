@@ -11,7 +11,7 @@ import pytest
 from random_schedules import RandomSchedule
 
 from loscar_core.array_pool import ArrayPool
-from loscar_core.compression.dtypes import WireDtype, encode_view
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker import state_machine as worker_engine
 
@@ -24,8 +24,8 @@ VIEW_FACTORIES: dict[str, Callable[[np.ndarray], Any]] = {
     "broadcast": lambda a: np.broadcast_to(a, (2, a.size)),
     "transposed": lambda a: a.reshape(2, -1).T,
     "memoryview": lambda a: memoryview(a)[8:16],
-    "payload": lambda a: encode_view(a[3:7], WireDtype.FLOAT32),
-    "array of a payload": lambda a: np.frombuffer(encode_view(a[3:7], WireDtype.FLOAT32), "<f4"),
+    "payload": lambda a: encode(a[3:7], WireDtype.FLOAT32),
+    "array of a payload": lambda a: np.frombuffer(encode(a[3:7], WireDtype.FLOAT32), "<f4"),
 }
 
 
@@ -59,6 +59,14 @@ def test_allocating_another_size_releases_free_arrays() -> None:
     assert not pool._free_arrays
     assert pool.allocate(7).size == 7
     assert pool.allocate(0).size == 0
+
+
+def test_array_of_an_earlier_size_is_not_kept() -> None:
+    pool = ArrayPool()
+    earlier = pool.allocate(2 * ArrayPool.min_pooled_size)
+    current = pool.allocate(ArrayPool.min_pooled_size)
+    del earlier, current
+    assert len(pool._free_arrays) == 1
 
 
 class NanFilledPool(ArrayPool):

@@ -38,7 +38,7 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.selectors import SelectionKind, indexer_size
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
@@ -72,7 +72,7 @@ UINT32_FIELDS = {
     "local_steps",
     "overlap_steps",
 }
-UINT32_FIELDS |= {"num_edits", "pending_workers", "previous_checksum", "pause_ms", "at_least", "num_workers"}
+UINT32_FIELDS |= {"num_edits", "pending_workers", "pause_ms"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
@@ -190,10 +190,6 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"elapsed_s": TIMES | st.just(-1.0)}
     if cls in (m.StopRun, m.Leave, m.Goodbye):
         special = {"reason" if cls is m.StopRun else "detail": LINES}
-    if cls is m.AllReduceChunk:
-        special = {"timeout_s": TIMES}
-    if cls is m.AllReduceResult:
-        special = {"error": LINES}
     if cls is m.LogMessage:
         special = {"text": LINES}
     if cls is m.Hello:
@@ -214,7 +210,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     if cls is DataAssignment:
         ends = st.lists(U62, max_size=3, unique=True).map(sorted)
         ranges = ends.map(lambda bounds: tuple(pairwise(bounds)))
-        special = {"name": LINES, "length": st.integers(0, 1 << 40), "trained": ranges, "assigned": ranges}
+        special = {"name": LINES, "length": st.integers(1, 1 << 40), "trained": ranges, "leased": ranges}
     built = st.fixed_dictionaries(fields_of(cls, special)).map(lambda values: cls(**values))
     if cls is m.Commit:
         # The next plan's number is left out on the wire: it follows from the committed round's.
@@ -427,7 +423,7 @@ class MeteredRun:
         opened, self.opened = dict(self.opened), {}
         self.up, self.down, self.commit = {}, {}, 0
         rng = np.random.default_rng(len(opened))
-        values = rng.normal(size=opened[0].indices.size).astype(np.float32)
+        values = rng.normal(size=opened[0].size).astype(np.float32)
         for slot, engine in enumerate(self.engines):
             steps, buffers = LATE + slot, engine.replica.buffers + np.float32(1)
             messages = engine.make_contribution(opened[slot], values, buffers, steps, steps)
@@ -496,7 +492,7 @@ def test_other_selections_and_buffers_stay_within_size_budget(kind: SelectionKin
     run = MeteredRun(config, workers, dimension, num_buffer_values, late)
     plan = run.round()
     extra = 64 + math.ceil(workers / 8)
-    size = plan.size(config.seed, dimension)
+    size = indexer_size(plan.indexer(config.seed, dimension))
     for bucket, count in ((0, size), (1, num_buffer_values)):
         limit = 1.01 * 4 * count + extra
         assert all(4 * count < run.up[slot, bucket] <= limit for slot in range(workers))
@@ -538,8 +534,8 @@ def test_top_k_round_costs_little_more_than_values_and_indices(
 
 
 def test_batched_messages_round_trip() -> None:
-    first = m.AggregateChunk(7, 0, 0, memoryview(b"values"), b"\x03")
-    others: list[m.ServerMessage] = [m.HeartbeatReply(5), m.AggregateChunk(7, 1, 0, b"more", b"\x01")]
+    first = m.AggregateChunk(7, 0, memoryview(b"values"), b"\x03")
+    others: list[m.ServerMessage] = [m.HeartbeatReply(5), m.AggregateChunk(7, 1, b"more", b"\x01")]
     data = batch_server_messages(encode_server_message(first), [encode_server_message(other) for other in others])
     assert decode_server_messages(data) == [first, *others]
     with pytest.raises(MalformedMessageError, match="expected one message, got a batch of 3"):

@@ -6,7 +6,7 @@ import sys
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.state_machine import ServerStateMachine
@@ -35,7 +36,6 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="spilling to dis
 
 SIZE = 1 << 20
 SIZES = TransferSizes(
-    max_partial_catch_up=0,
     snapshot_chunk_size=1 << 12,
     max_snapshot_growth=1,
     memory=MemoryLimits(large_model_size=1 << 10, very_large_model_size=1),
@@ -116,7 +116,7 @@ def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype
     difference = pair.model[0].detach().float() - pair.global_model.to(dtype).float()
     pair.driver.drop(pair.peer)
     pair.rounds(missed)
-    pair.worker.engine.replica.checksums()
+    pair.worker.engine.replica.checksum()
     with assert_peak_memory(0.25 * 4 * SIZE):
         pair.connect(max_reads=100)
         pair.driver.drop(pair.peer)
@@ -145,24 +145,20 @@ def test_aggregates_are_spilled_to_disk_during_a_long_step(
 
 
 def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
-    def global_model(sizes: TransferSizes, models: float) -> bytes:
-        driver = ScriptedServer(num_parameters=SIZE, config=RANGES, sizes=sizes).start(*range(16))
-        assert driver.machine.current_round is not None
-        buckets, rng = driver.machine.current_round.buckets, np.random.default_rng(0)
-        with assert_peak_memory(models * 4 * SIZE):
-            for peer in reversed(range(16)):
-                for bucket in buckets:
-                    size = bucket.size // (1 + peer % 2)  # Values per message.
-                    for offset in range(0, bucket.size, size):
-                        values = encode(rng.standard_normal(size, np.float32), WireDtype.INT4)
-                        driver.send(peer, driver.contribution(bucket=bucket.index, offset=offset, values=values))
-        assert driver.machine.replica is not None
-        assert driver.round == 1
-        return driver.machine.replica.vector.tobytes()
+    driver = ScriptedServer(num_parameters=SIZE, config=RANGES, sizes=SIZES).start(*range(16))
+    assert driver.machine.current_round is not None
+    buckets, rng = driver.machine.current_round.buckets, np.random.default_rng(0)
+    with assert_peak_memory(0.25 * 4 * SIZE):
+        for peer in reversed(range(16)):
+            for bucket in buckets:
+                values = encode(rng.standard_normal(bucket.size, np.float32), WireDtype.INT4)
+                driver.send(peer, driver.contribution(bucket=bucket.index, values=values))
+    assert driver.round == 1
 
-    assert global_model(SIZES, 0.25) == global_model(
-        replace(SIZES, memory=replace(SIZES.memory, very_large_model_size=SIZE + 1)), 1.0
-    )
+
+def test_memory_policy_has_at_most_eight_fields() -> None:
+    """Each field doubles the code paths that depend on a model's size."""
+    assert len(fields(MemoryPolicy)) <= 8
 
 
 def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> None:

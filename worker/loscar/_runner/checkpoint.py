@@ -47,6 +47,7 @@ class WorkerCheckpointer:
         state = {
             "session": self._session.state_dict(),
             "optimizer": self._optimizer.state_dict(),
+            "has_mixvr_state": self._session.layout.has_mixvr_state,
             "batches": self._batches.state_dict(),
         }
         try:
@@ -61,7 +62,7 @@ class WorkerCheckpointer:
 
 def save_worker_checkpoint(path: Path, state: dict[str, Any]) -> None:
     """Write a worker's state atomically. Raises OSError if that fails."""
-    with open_atomic(path, mode=0o600) as file:  # Private: it contains the secret that authenticates the worker.
+    with open_atomic(path, mode=0o600) as file:  # Private, because it contains the model.
         try:
             torch.save(state, file)
         except RuntimeError as error:  # PyTorch hides the cause of a failed write, so write again to get it.

@@ -2,7 +2,7 @@
 
 A run usually has one server. A model can also be split into shards, each of which is an ordinary server for a range of
 the parameters, with its own rounds, `ModelSync` and `Connection`. Only this module relates them to each other. Shard 0
-is the *primary*: it assigns the worker's slot, splits the data, runs all-reduces, and decides when the run ends.
+is the *primary*: it assigns the worker's slot, splits the data, and decides when the run ends.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_fr
 JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02
 
-PER_SHARD_SETTINGS = frozenset(("seed", "shard", "rounds", "duration_s", "max_steps", "generation", "generation_round"))
+PER_SHARD_SETTINGS = frozenset(
+    ("seed", "shard", "rounds", "duration_s", "max_steps", "start_id", "generation", "generation_round")
+)
 """Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
 ends the run."""
 
@@ -53,15 +55,13 @@ class JoinRequest:
     """Who a worker is and which run it wants to join.
 
     Attributes:
-        secret: 16 random bytes with which the worker proves its identity when it reconnects.
-        incarnation: Identifier of this worker process, derived from the secret.
+        incarnation: Identifier of this worker process.
         slot: The requested index of the worker in the run, or None for any.
         run_id: Identifier of the only run to join, or empty for any run.
         seen_end_marker: Identifies a run that this worker has seen finish and must not join again, or is empty.
     """
 
     name: str
-    secret: bytes
     incarnation: bytes
     slot: int | None = None
     run_id: bytes = b""
@@ -130,6 +130,7 @@ class ServerGroup:
             finished=self.finished,
             steps=stats.steps,
             round=self.primary.round,
+            open_round=self.primary.schedule.open_round,
             position=engine_status.position,
             progress=stats.progress,
             loss=stats.losses.mean,
@@ -248,6 +249,12 @@ class ServerGroup:
         if has_reached_limit and not self.stop_requested:
             communicator.stop_run(f"the run has reached {run_steps} steps")
         self.stop_requested = has_reached_limit  # A rollback withdraws the request.
+
+    def request_round(self) -> None:
+        """Make `advance` contribute to the open rounds, and return WAIT until the next ones have opened."""
+        for sync in self.model_syncs:
+            sync.schedule.is_round_requested = True
+            sync.copier.discard_buffers()  # The loop may have changed the buffers since a merge saved them.
 
     def advance(self) -> tuple[TrainingAction, MailboxVersions]:
         """Merge received updates and copy out parameters for open rounds, as far as is due before the next step.
@@ -375,7 +382,6 @@ def make_server_group(
             run_id=request.run_id,
             slot=request.slot,
             shard=shard,
-            secret=request.secret,
             finished_run_marker=request.seen_end_marker,
             array_pool=ArrayPool(allocate_in_temp_file_or_warn),
         )
@@ -421,7 +427,8 @@ def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus) 
     if shard.index == 0:
         return stats.make_report(status)
     # No other server may learn that the worker is done, or it could end its part of the run too early.
-    return replace(stats.make_report(status, collect_losses=False), done=False, batch_fingerprint=0)
+    report = stats.make_report(status, collect_losses=False)
+    return replace(report, done=False, batch_fingerprint=0, final_mask_fingerprint=0)
 
 
 def check_shard_configs_match(primary: RunConfig | None, other: RunConfig | None) -> None:

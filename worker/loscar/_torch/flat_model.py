@@ -175,7 +175,7 @@ class FlatModel:
         Nothing moves if there is not enough memory for a second copy, or if a parameter was moved or cast after
         joining.
         """
-        self.shadow_weights.close()
+        self.shadow_weights.release()
         with suppress(ModelChangedError, RuntimeError):
             self.reattach_parameters()
             storage_map = _move_to_storages(self.parameters, separate=True)
@@ -283,9 +283,7 @@ class FlatModel:
         self.reattach_parameters()
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
-            for chunk in iter_index_chunks(
-                storage, segment, self._sizes.gather_block_size, in_place=out.subtracts_replica
-            ):
+            for chunk in iter_index_chunks(storage, segment, self._sizes.gather_block_size, in_place=True):
                 if (number or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()

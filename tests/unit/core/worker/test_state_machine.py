@@ -14,6 +14,7 @@ from small_sizes import SMALL
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, NonFiniteError, ProtocolError, RoundMismatchError
 from loscar_core.protocol import round_plan as plan_module
+from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
@@ -42,15 +43,15 @@ def joined_worker() -> tuple[WorkerStateMachine, Cluster]:
 def test_worker_rejects_invalid_messages() -> None:
     engine, _ = joined_worker()
     with pytest.raises(MalformedMessageError, match="not open"):
-        engine.on_message(AggregateChunk(7, 0, 0, b""))
+        engine.on_message(AggregateChunk(7, 0, b""))
     with pytest.raises(MalformedMessageError, match="bucket 3"):
-        engine.on_message(AggregateChunk(1, 3, 0, b""))
-    with pytest.raises(MalformedMessageError, match="expected offset 0"):
-        engine.on_message(AggregateChunk(1, 0, 4, bytes(4)))
-    with pytest.raises(MalformedMessageError, match="expected offset 0"):
-        engine.on_message(AggregateChunk(1, 0, 0, b""))
+        engine.on_message(AggregateChunk(1, 3, b""))
+    with pytest.raises(MalformedMessageError, match="values take"):
+        engine.on_message(AggregateChunk(1, 0, bytes(4)))
+    with pytest.raises(MalformedMessageError, match="values take"):
+        engine.on_message(AggregateChunk(1, 0, b""))
     with pytest.raises(MalformedMessageError, match="has indices"):
-        engine.on_message(AggregateChunk(1, 0, 0, bytes(4), indices=b"\0\1"))
+        engine.on_message(AggregateChunk(1, 0, bytes(4), indices=b"\0\1"))
     plan = engine.plan
     assert plan is not None
     with pytest.raises(MalformedMessageError, match="before its aggregate was complete"):
@@ -71,7 +72,7 @@ def test_worker_rejects_messages_before_the_welcome() -> None:
     assert engine.plan is not None
     replica = run.machine.replica
     assert replica is not None
-    catch_up = CatchUp(replica.position, 0, replica.term_history, 0, (), True, {}, (), 0)
+    catch_up = CatchUp(replica.position, 0, replica.term_history, {}, (), 0)
     for message in OpenRound(engine.plan, 0.0), catch_up, SnapshotRequest(SnapshotKind.REPLICA):
         with pytest.raises(MalformedMessageError, match="welcome"):
             fresh.on_message(message)
@@ -99,7 +100,8 @@ def test_worker_validates_catch_up_chunks() -> None:
     engine, run = joined_worker()
     replica = run.machine.replica
     assert replica is not None
-    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (), True, {}, (), 1))
+    catch_up = CatchUp(Position(1, 9), 5, replica.term_history, {}, (), 1, stale=(Block(0, 40),))
+    engine.on_message(catch_up)
     good = SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(40))
     for changes in (
         {"offset": 4},
@@ -113,8 +115,12 @@ def test_worker_validates_catch_up_chunks() -> None:
             engine.on_message(replace(good, **changes))  # type: ignore[arg-type]
     with pytest.raises(NonFiniteError):
         engine.on_message(replace(good, values=np.full(4, np.inf, np.float32).tobytes()))
-    with pytest.raises(MalformedMessageError, match="partial"):
-        engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (engine_plan(),), False, {}, (), 1))
+    with pytest.raises(MalformedMessageError, match="omits blocks"):
+        engine.on_message(replace(catch_up, resumes=True, stale=(Block(1, 40),)))
+    with pytest.raises(MalformedMessageError, match="not in a model"):
+        engine.on_message(replace(catch_up, stale=(Block(0, 41),)))
+    with pytest.raises(MalformedMessageError, match="none was interrupted"):
+        engine.on_message(replace(catch_up, resumes=True))
 
 
 def test_catch_up_history_may_contain_an_empty_round() -> None:
@@ -122,7 +128,7 @@ def test_catch_up_history_may_contain_an_empty_round() -> None:
     replica = run.machine.replica
     assert replica is not None
     empty = HistoryEntry(Position(1, 9), replace(engine_plan(), round=9, count=0), 5)
-    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (), True, {}, (empty,), 1))
+    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, {}, (empty,), 1, stale=(Block(0, 40),)))
     effects = engine.on_message(SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(160)))
     assert any(isinstance(effect, CatchUpUpdate) for effect in effects)
 
@@ -153,7 +159,7 @@ def test_late_or_duplicate_values_are_not_sent() -> None:
     worker = run.workers[0]
     opened = worker.open
     assert opened is not None
-    values = worker.live[opened.indices]
+    values = worker.live[opened.indexer]
     engine = worker.engine
     stale = replace(opened)  # an earlier announcement of the same round
     assert engine.make_contribution(stale, values, worker.buffers, 1, 0) is None
@@ -179,28 +185,10 @@ def test_all_zero_parameter_buckets_are_sent_without_values(dtype: WireDtype) ->
     delta, buffers = np.zeros(9, np.float32), np.zeros(2, np.float32)
     delta[3:6] = 1
     current = make_worker_round(plan, 1, 9, 2, SMALL)
-    record = current.contribute(delta.copy(), buffers, local_steps=5, message_bytes=1 << 18)
+    record = current.contribute(delta.copy(), buffers)
     assert [(m.bucket, bool(m.values)) for m in record.messages] == [(0, False), (1, True), (2, False), (3, True)]
-    assert record.messages[0].local_steps == 5
     restored = make_worker_round(plan, 1, 9, 2, SMALL).restore_record(record.messages)
     np.testing.assert_array_equal(restored.sent, record.sent)
     for wrong in (record.messages[:1] * 2, [replace(record.messages[0], bucket=3)]):
         with pytest.raises(MalformedMessageError):
             make_worker_round(plan, 1, 9, 2, SMALL).restore_record(wrong)
-
-
-@pytest.mark.parametrize("dtype", WireDtype)
-def test_progress_in_bfloat16_is_sent_as_in_float32(dtype: WireDtype) -> None:
-    """The sent bfloat16 values are decoded from the messages, so the worker keeps no copy of them."""
-    bfloat16_bits = np.random.default_rng(3).normal(size=40).astype(np.float32).view(np.uint32) >> 16
-    bfloat16_bits[6:9] = 0  # This bucket has no progress.
-    exact = (bfloat16_bits << 16).view(np.float32)
-    plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.ALL, 40, dtype)
-    from_float32, from_bfloat16 = (
-        make_worker_round(plan, 1, 40, 0, SMALL).contribute(delta, None, message_bytes=1)
-        for delta in (exact, bfloat16_bits.astype(np.uint16))
-    )
-    assert from_bfloat16.cached_values is None
-    assert from_bfloat16.messages == from_float32.messages
-    np.testing.assert_array_equal(from_bfloat16.sent, from_float32.sent)
-    np.testing.assert_array_equal(from_bfloat16.values_of_buckets(0b101), from_float32.values_of_buckets(0b101))
