@@ -24,7 +24,14 @@ from loscar_core.errors import ConfigError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_proto.rpc.address import LAUNCH_DIR, check_port_free, format_address, is_loopback, parse_address
+from loscar_proto.rpc.address import (
+    LAUNCH_DIR,
+    check_port_free,
+    format_address,
+    is_loopback,
+    parse_address,
+    parse_server,
+)
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system import event_loops
@@ -42,7 +49,7 @@ PORT_WAIT_S = 12.0
 QUIET_STOP_S = 3.0
 POLL_INTERVAL_S = 0.1
 
-_OWN_OPTIONS = frozenset({"command", "name", "workers", "save_model", "output", "no_split_work", "config", "handler"})
+_OWN_OPTIONS = frozenset({"command", "name", "workers", "output", "no_split_work", "config", "handler"})
 """All other options are passed to the server."""
 
 
@@ -170,7 +177,6 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     # These imports take about as long as the server's start.
     from loscar_cli.launch.run_monitor import monitor_run
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
-    from loscar_proto.rpc.address import parse_server
 
     addresses = await child.read_announcement()
     supervision = asyncio.create_task(server.supervise(), name="server")
