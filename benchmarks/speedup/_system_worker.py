@@ -95,7 +95,7 @@ def train(spec: WorkerSpec) -> None:
     while True:
         begun = time.monotonic()
         progress = min(1.0, (begun - started) / spec.seconds)  # Wall-clock progress, so slow workers decay too.
-        for group in trainer.optimizer.param_groups:
+        for group in optimizer.param_groups:  # Hivemind's wrapper returns copies of these groups.
             group["lr"] = lr_at(progress, spec.lr)
         loss = next_token_loss(model, sample_windows(text, spec.batch, generator))
         loss.backward()
