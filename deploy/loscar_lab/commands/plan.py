@@ -33,6 +33,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--server-link", metavar="SPEC", help=text)
     parser.add_argument("--workers", metavar="N", default="4", help="number of workers")
     parser.add_argument("--slowdown", metavar="F[,F…]", default="1", help="how many times slower each worker is")
+    text = "estimate the speedup of machines that train at their own pace, instead of splitting a script's batches"
+    parser.add_argument("--no-split-work", action="store_true", help=text)
     options.add_json_option(parser)
     options.add_dataclass_options(parser.add_argument_group("fixed settings"), RunConfig, *CONFIG_OPTIONS)
 
@@ -56,6 +58,7 @@ def read_scenario(args: Namespace) -> ClusterScenario:
         tuple(groups),
         options.read_run_config(args),
         server_link,
+        splits_work=not args.no_split_work,
     )
 
 

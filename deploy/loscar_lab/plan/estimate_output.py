@@ -36,8 +36,9 @@ def build_commands(plan: RunEstimate, emulation: Sequence[str]) -> dict[str, str
     options = to_arguments(to_settings(plan.scenario.config))
     if timeout_s is not None:
         options.append(f"--round-timeout={timeout_s:g}s")
+    mode = [] if plan.scenario.splits_work else ["--no-split-work"]
     return {
-        "launch": shlex.join(["loscar", "launch", *options, "--", "python", "train.py"]),
+        "launch": shlex.join(["loscar", "launch", *mode, *options, "--", "python", "train.py"]),
         "join": "loscar join JOIN_URL -- python train.py",
         "try": shlex.join(["loscar", "run", "--workers", str(plan.scenario.workers), *emulation, *options]),
     }

@@ -77,6 +77,7 @@ class ClusterScenario:
         num_parameters: Number of trainable parameters of the model.
         config: The settings that the user has fixed.
         server_link: The server's own link, or None if it is unlimited. The links in `groups` already include it.
+        splits_work: Whether the machines split one script's batches. It affects only the expected speedup.
     """
 
     num_parameters: int
@@ -84,6 +85,7 @@ class ClusterScenario:
     config: RunConfig
     server_link: LinkSpec | None = None
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
+    splits_work: bool = True
 
     def __post_init__(self) -> None:
         if self.config.selection is SelectionKind.TOPK:
@@ -199,10 +201,10 @@ class RunEstimate:
         fastest = max(all_speeds)
         # Waiting for the link, as blocking rounds do, is a loss against a machine that trains alone.
         busy = fastest * min(group.step_s for group in self.scenario.groups)
-        low, _ = expected_speedup(
-            synchronous_speeds if fastest in synchronous_speeds else [fastest], self.steps_per_coordinate
-        )
-        _, high = expected_speedup(all_speeds, self.steps_per_coordinate)
+        if fastest not in synchronous_speeds:
+            synchronous_speeds = [fastest]
+        low, _ = expected_speedup(synchronous_speeds, self.steps_per_coordinate, splits_work=self.scenario.splits_work)
+        _, high = expected_speedup(all_speeds, self.steps_per_coordinate, splits_work=self.scenario.splits_work)
         return busy * low, busy * high
 
     @property

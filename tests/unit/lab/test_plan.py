@@ -110,8 +110,27 @@ def test_expected_speedup_contains_measured_speedups() -> None:
         for name, measured in fleets.items():
             fleet = speedup.FLEETS[name]
             if len(fleet.speeds) > 1 and fleet.pause is None and fleet.leaves_at is None:
-                low, high = expected_speedup(fleet.speeds)
+                low, high = expected_speedup(fleet.speeds, splits_work=False)
                 assert all(low <= value <= high for value in measured), (task, name)
+
+
+def test_expected_speedup_of_split_work_contains_measured_speedups() -> None:
+    _, *fleets = figures.load("split_work")["table"]["rows"]
+    assert fleets
+    for speeds, _, _, relative_time, *_ in fleets:
+        low, high = expected_speedup([float(speed) for speed in speeds.split(",")], splits_work=True)
+        assert low <= 1 / float(relative_time) <= high, speeds
+
+
+@pytest.mark.usefixtures("short_tuning")
+@pytest.mark.parametrize("mode", [[], ["--no-split-work"]], ids=["split work", "own pace"])
+def test_speedup_and_launch_command_describe_the_same_mode(mode: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    """Two machines that split a script's work cannot be twice as fast, but the outer step can reach a loss sooner."""
+    assert main(["plan", "--params", "8000", "--step-time", "50ms", "--workers", "2", "--json", *mode]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    launch = build_parser().parse_args(shlex.split(plan["commands"]["launch"])[1:])
+    assert launch.no_split_work == bool(mode)
+    assert (plan["speedup_high"] > 2) == launch.no_split_work
 
 
 @pytest.mark.usefixtures("short_tuning")
