@@ -14,7 +14,9 @@ Targets with LoRA: equal machines are at least 1.75 times as fast as one, and wi
 as DDP. It needs Linux, root and two idle cores, and downloads the models and tiny Shakespeare.
 
     sudo python benchmarks/speedup/headline.py      one to four hours, depending on the processor
-    sudo python benchmarks/speedup/headline.py --steps 5 --seeds 0 --output FILE      a check of the setup
+    sudo python benchmarks/speedup/headline.py --steps 20 --seeds 0 --output FILE      a check of the setup
+
+With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
 """
 
 from __future__ import annotations
