@@ -64,6 +64,13 @@ MIN_ROUND_INTERVAL_S = 0.05
 MIN_SWEEP_STEPS = 1.5
 """Minimum duration of a sweep in steps of the fastest worker, because the parameters change only once per step."""
 
+MIN_SWEEP_STEPS_SPLIT_WORK = 3.4
+"""That duration if the workers split a script's work.
+
+Such a run has a fixed number of steps, so all CPU time for averaging delays its end. Its steps are also shorter, and
+its server usually shares a machine with a worker.
+"""
+
 MIN_SWEEP_STEPS_LARGE_MODEL = 1 / MAX_COPY_FRACTION_PER_STEP + 0.618
 """Minimum duration of a sweep in steps, if workers copy only a fraction of the model between two steps.
 
@@ -229,6 +236,7 @@ class AutoTuner:
         self._tunes_density = fixed_count is None
         self._tunes_dtype = config.wire_dtype is None
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
+        self._min_sweep_steps = MIN_SWEEP_STEPS_SPLIT_WORK if config.split_work else MIN_SWEEP_STEPS
         self._timer = _RoundTimer()
         self._has_reported = False
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
@@ -287,7 +295,7 @@ class AutoTuner:
 
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
         is_prefetch_limited = self._policy.works_in_ranges and self._tunes_density
-        min_sweep_s = (MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS) * (step_s or 0.0)
+        min_sweep_s = (MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else self._min_sweep_steps) * (step_s or 0.0)
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:

@@ -115,6 +115,12 @@ def test_fast_link_gets_float32_and_a_sweep_time_near_the_step_time() -> None:
     assert link.sweep_s >= link.length * MIN_ROUND_INTERVAL_S / 1.6
 
 
+def test_run_that_splits_work_averages_less_often_on_a_fast_link() -> None:
+    link = Link(rate=1e9, step_s=1.0, config=RunConfig(split_work=True))
+    link.run(120)
+    assert 2.5 < link.sweep_s / link.step_s < 4.5
+
+
 def test_large_model_gets_rounds_so_large_that_round_trips_leave_the_link_mostly_busy() -> None:
     link = Link(dimension=124_000_000, rate=12.5e6)
     tuner = link.run(120)
