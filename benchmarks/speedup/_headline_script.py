@@ -17,9 +17,9 @@ from peft import LoraConfig, get_peft_model
 from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainerCallback, TrainingArguments, set_seed
 
-CONTEXT = 128
+CONTEXT = 64
 MICRO_BATCHES_PER_STEP = 4
-NUM_CHECKPOINTS = 5
+NUM_CHECKPOINTS = 4
 
 
 class Stopwatch(TrainerCallback):

@@ -13,7 +13,7 @@ Targets with LoRA: equal machines are at least 1.75 times as fast as one, and wi
 1.35 times, both at no higher validation loss. With the second at half speed, LOSCAR is at least 1.5 times as fast
 as DDP. It needs Linux, root and two idle cores, and downloads the models and tiny Shakespeare.
 
-    sudo python benchmarks/speedup/headline.py      one to four hours, depending on the processor
+    sudo python benchmarks/speedup/headline.py      about 50 minutes
     sudo python benchmarks/speedup/headline.py --steps 20 --seeds 0 --output FILE      a check of the setup
 
 With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
@@ -50,7 +50,7 @@ from loscar_netem.link_spec import LinkSpec
 TRAIN_CHARACTERS = 600_000
 """Length of the training text. It has more blocks than a run uses, and the validation text follows it."""
 VALIDATION_CHARACTERS = 100_000
-VALIDATION_BLOCKS = 48
+VALIDATION_BLOCKS = 64
 TIMEOUT_S = 3600
 POLL_INTERVAL_S = 0.05
 
@@ -77,8 +77,8 @@ class Setup:
 
 
 WORKLOADS = {
-    "lora": Workload("SmolLM2-135M, LoRA", "HuggingFaceTB/SmolLM2-135M", True, 1e-2, 1, "rtt=50ms,rate=20mbit"),
-    "full": Workload("Pythia-14M, all weights", "EleutherAI/pythia-14m", False, 1e-4, 2, "rtt=50ms,rate=100mbit"),
+    "lora": Workload("SmolLM2-135M, LoRA", "HuggingFaceTB/SmolLM2-135M", True, 7e-3, 1, "rtt=50ms,rate=20mbit"),
+    "full": Workload("Pythia-14M, all weights", "EleutherAI/pythia-14m", False, 1e-4, 4, "rtt=50ms,rate=100mbit"),
 }
 SETUPS = {
     "alone": Setup("One machine", "alone", (1,)),
@@ -93,6 +93,7 @@ TIME_PARTS = {
     "Start-up (s)": ".1f",
     "Training (s)": ".1f",
     "End (s)": ".1f",
+    "Step (s)": ".2f",
     "Training thread's share of the core": ".1%",
     "Micro-batches": ".0f",
     "CPU time per micro-batch (s)": ".3f",
@@ -203,6 +204,8 @@ class Experiment:
         run = train(workload, setup, script, directory)
         step_ends_s = run.pop("step_ends_s")
         run |= {"training_start_s": step_ends_s[0], "training_end_s": step_ends_s[-1]}
+        first, last = self._steps // 4, self._steps - 1  # All machines have joined, and the final round has not begun.
+        run["step_s"] = round((step_ends_s[last] - step_ends_s[first]) / (last - first), 4)
         final = self._load(directory / "0" / "final")
         run["loss"] = self._validation_loss(final)
         run["parameters"] = sum(
@@ -254,6 +257,7 @@ def time_parts(run: Run) -> tuple[float, ...]:
         run["training_start_s"],
         training_s,
         run["seconds"] - run["training_end_s"],
+        run["step_s"],
         run["training_cpu_s"][0] / training_s,
         run["micro_batches"][0],
         run["training_cpu_s"][0] / run["micro_batches"][0],
@@ -263,7 +267,7 @@ def time_parts(run: Run) -> tuple[float, ...]:
 
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
-    parser.add_argument("--steps", type=int, default=150, help="optimizer steps of a run (default %(default)s)")
+    parser.add_argument("--steps", type=int, default=80, help="optimizer steps of a run (default %(default)s)")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory for tiny Shakespeare")
     arguments = parser.parse_args()
     if os.geteuid() != 0 or len(os.sched_getaffinity(0)) < 2:
