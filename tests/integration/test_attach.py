@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 import signal
 import sys
 import threading
@@ -492,7 +493,8 @@ def test_expected_error_of_a_script_is_one_message_and_one_hint(processes: Proce
     with loscar.join(server.address, nn.Linear(3, 2)):
         worker = start_attached(processes, server, sys.executable, script, script.with_suffix(".pt"), "0", "1")
         assert worker.wait() == ModelMismatchError.exit_code, worker.err
-    message, hint = worker.err.splitlines()[-2:]
+    # The command may print the run's progress while the script exits.
+    [(message, hint)] = re.findall(r"^(loscar: .*)\n(.*)", worker.err, re.MULTILINE)
     assert message.startswith("loscar: wrong model: ")
     assert hint == f"  {ModelMismatchError.hint}"
     assert "Traceback" not in worker.err

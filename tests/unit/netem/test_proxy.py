@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import gc
 import os
 import random
 import signal
 import socket
+import statistics
 import struct
 import subprocess
 import sys
@@ -41,8 +43,12 @@ LOOPS: dict[str, Loop] = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.ne
 
 
 def run(main: Coroutine[Any, Any, T], loop: Loop = asyncio.new_event_loop) -> T:
-    with asyncio.Runner(loop_factory=loop) as runner:
-        return runner.run(asyncio.wait_for(main, 20))
+    gc.disable()  # A collection in a process that has imported PyTorch takes longer than the emulated delays.
+    try:
+        with asyncio.Runner(loop_factory=loop) as runner:
+            return runner.run(asyncio.wait_for(main, 20))
+    finally:
+        gc.enable()
 
 
 @pytest.fixture(params=["uvloop", pytest.param("asyncio", marks=pytest.mark.slow)])
@@ -218,16 +224,14 @@ async def send_zeros(writer: asyncio.StreamWriter, total_bytes: int) -> None:
 
 
 async def measure_rate(reader: asyncio.StreamReader) -> float:
-    """Return the received bytes per second, from the first arrival to the last."""
-    first_s = last_s = 0.0
-    received = -1
+    """Return the median bytes per second over sliding windows, which ignores a pause of this process."""
+    arrivals = []
+    received = 0
     while data := await reader.read(1 << 16):
-        last_s = time.monotonic()
-        if received < 0:
-            first_s, received = last_s, 0
-        else:
-            received += len(data)
-    return received / (last_s - first_s)
+        received += len(data)
+        arrivals.append((time.monotonic(), received))
+    windows = zip(arrivals, arrivals[len(arrivals) // 8 :], strict=False)
+    return statistics.median((last - first) / (last_s - first_s) for (first_s, first), (last_s, last) in windows)
 
 
 @pytest.mark.parametrize("text", ["rtt=20ms,up=8mbit,down=40mbit", "jitter=10ms,rtt=40ms,up=64mbit,down=3mbit"])
@@ -241,16 +245,16 @@ def test_rates_are_limited_in_both_directions_at_once(text: str, loop: Loop) -> 
         measured: asyncio.Future[float] = asyncio.get_running_loop().create_future()
 
         async def both(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            _, rate = await asyncio.gather(send_zeros(writer, int(down_rate)), measure_rate(reader))
+            _, rate = await asyncio.gather(send_zeros(writer, int(2 * down_rate)), measure_rate(reader))
             measured.set_result(rate)
 
         async with serving(both) as port, ControlledLink("127.0.0.1", port, spec) as proxy:
             reader, writer = await connect(proxy.address[1])
-            _, rate = await asyncio.gather(send_zeros(writer, int(up_rate)), measure_rate(reader))
+            _, rate = await asyncio.gather(send_zeros(writer, int(2 * up_rate)), measure_rate(reader))
             assert rate == pytest.approx(down_rate, rel=0.05)
             assert await measured == pytest.approx(up_rate, rel=0.05)
-            assert proxy.up.forwarded_bytes == int(up_rate) >> 15 << 15
-            assert proxy.down.forwarded_bytes == int(down_rate) >> 15 << 15
+            assert proxy.up.forwarded_bytes == int(2 * up_rate) >> 15 << 15
+            assert proxy.down.forwarded_bytes == int(2 * down_rate) >> 15 << 15
             await close_writer(writer)
 
     run(main(), loop)
