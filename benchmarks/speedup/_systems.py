@@ -1,19 +1,14 @@
 """The systems that `compare_systems.py` compares, as adapters for one shared training loop.
 
-Each system is used as its documentation shows. `SYSTEMS` lists the recommended settings and the best ones that we
-found.
+Each system is used as its documentation shows. `SYSTEMS` lists the settings that tuning starts from and tries.
 """
 
 from __future__ import annotations
 
-import contextlib
 import importlib
-import itertools
-import os
 import sys
-import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -21,6 +16,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from benchmarks.speedup._gpt import BATCH
 
 TIMEOUT = timedelta(minutes=5)
 
@@ -31,23 +28,17 @@ class NodeInfo:
 
     Attributes:
         number: Index of the machine. 0 is the fastest, and the last is the slowest.
-        machines: Number of training machines.
-        min_machines: Number of machines that must be present, for fault-tolerant systems.
-        slowness: Step time relative to the fastest machine.
+        slowdowns: Step time of each machine, relative to the fastest one.
         address: IP address of this machine.
         server: HOST:PORT of the server host, with a port that is free for this run.
-        first: HOST:PORT of machine 0, with a port that is free for this run.
-        run: File through which the machines exchange addresses before training.
+        peers_file: File through which the machines exchange addresses before training.
     """
 
     number: int
-    machines: int
-    min_machines: int
-    slowness: float
+    slowdowns: Sequence[float]
     address: str
     server: str
-    first: str
-    run: str
+    peers_file: str
 
 
 class Alone:
@@ -57,10 +48,9 @@ class Alone:
         node: This machine's position in the cluster.
         model: Model to train.
         optimizer: Optimizer of the model.
-        settings: System-specific settings.
     """
 
-    def __init__(self, node: NodeInfo, model: nn.Module, optimizer: torch.optim.Optimizer, **settings: Any) -> None:
+    def __init__(self, node: NodeInfo, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         self.node, self.model, self.optimizer = node, model, optimizer
         self.parameters = list(model.parameters())
         self.steps = 0
@@ -71,69 +61,39 @@ class Alone:
         self.steps += 1
 
 
-class EveryStep(Alone):
-    """Averages gradients with gloo at every step, like DistributedDataParallel."""
-
-    def __init__(self, node: NodeInfo, *args: Any) -> None:
-        super().__init__(node, *args)
-        torch.distributed.init_process_group(
-            "gloo", init_method=f"tcp://{node.first}", rank=node.number, world_size=node.machines, timeout=TIMEOUT
-        )
-
-    def average(self, tensors: list[Tensor]) -> None:
-        """Replace the tensors with their means over all machines, in one all-reduce."""
-        with torch.no_grad():
-            flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
-            torch.distributed.all_reduce(flat)
-            flat /= self.node.machines
-            for tensor, mean in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
-                tensor.copy_(mean.view_as(tensor))
-
-    def update(self, loss: Tensor) -> None:
-        self.average([p.grad for p in self.parameters if p.grad is not None])
-        super().update(loss)
-
-
-class LocalSgd(EveryStep):
-    """Averages parameters after `every` steps of the fastest machine. Slower machines take fewer steps."""
-
-    def __init__(self, node: NodeInfo, *args: Any, every: int) -> None:
-        super().__init__(node, *args)
-        self._every = max(1, round(every / node.slowness))
-
-    def update(self, loss: Tensor) -> None:
-        Alone.update(self, loss)
-        if self.steps % self._every == 0:
-            self.average(self.parameters)
-
-
-class DiLoCo(Alone):
-    """torchft's DiLoCo, with the outer SGD of its example: learning rate 0.7 and Nesterov momentum 0.9.
+class StreamingDiLoCo(Alone):
+    """torchft's Streaming DiLoCo. The two halves of the model are averaged in turn while training continues.
 
     Args:
-        every: Steps of the fastest machine between averages. Slower machines take fewer steps.
-        fragments: Number of model fragments, which are averaged in turn.
-        delay: Steps for which a fragment is in flight.
-        share: Weight of the local values when a delayed average is merged.
+        every: Steps of the fastest machine between two averages of a weight. Slower machines take fewer steps.
+        outer_lr: Learning rate of the outer SGD.
+        momentum: Nesterov momentum of the outer SGD.
+        local_weight: Weight of the local values when a delayed average is merged.
     """
 
+    NUM_FRAGMENTS = 2
+    DELAY_STEPS = 10
+    """Steps of the fastest machine for which a fragment is in flight. They cover its transfer at 20 Mbit/s."""
+
     def __init__(
-        self, node: NodeInfo, *args: Any, every: int, fragments: int = 1, delay: int = 0, share: float = 0.0
+        self, node: NodeInfo, *args: Any, every: int, outer_lr: float, momentum: float, local_weight: float
     ) -> None:
         from torch.distributed import TCPStore
-        from torchft.local_sgd import DiLoCo as Averaging
+        from torchft.local_sgd import DiLoCo
         from torchft.manager import Manager
         from torchft.process_group import ProcessGroupGloo
 
         super().__init__(node, *args)
-        modules = [self.model] if fragments == 1 else self._split_parameters(fragments)
-        outer = [torch.optim.SGD(module.parameters(), lr=0.7, momentum=0.9, nesterov=True) for module in modules]
+        slowdown = node.slowdowns[node.number]
+        fragment_steps = max(1, int(every / slowdown / self.NUM_FRAGMENTS))
+        modules = self._split_parameters(self.NUM_FRAGMENTS)
+        outer = [torch.optim.SGD(module.parameters(), outer_lr, momentum, nesterov=True) for module in modules]
         self._store = TCPStore(node.address, 0, is_master=True, wait_for_workers=False)  # Keep the store alive.
         self._manager = Manager(
             pg=ProcessGroupGloo(timeout=TIMEOUT),
             load_state_dict=lambda state: self.model.load_state_dict(state["model"]),
             state_dict=lambda: {"model": self.model.state_dict()},
-            min_replica_size=node.min_machines,
+            min_replica_size=len(node.slowdowns),
             use_async_quorum=False,
             timeout=TIMEOUT,
             quorum_timeout=TIMEOUT,
@@ -146,15 +106,15 @@ class DiLoCo(Alone):
             lighthouse_addr=f"http://{node.server}",
             replica_id=f"machine{node.number}",
         )
-        self._averaging = Averaging(
+        self._averaging = DiLoCo(
             self._manager,
             modules,
             self.optimizer,
             outer,
-            sync_every=fragments * max(1, round(every / node.slowness / fragments)),
+            sync_every=self.NUM_FRAGMENTS * fragment_steps,
             use_bucketization=True,
-            fragment_sync_delay=round(delay / node.slowness),
-            fragment_update_alpha=share,
+            fragment_sync_delay=min(round(self.DELAY_STEPS / slowdown), fragment_steps - 1),
+            fragment_update_alpha=local_weight,
         )
         self._averaging.__enter__()
 
@@ -175,97 +135,37 @@ class Hivemind(Alone):
     """hivemind's optimizer with local updates.
 
     Args:
-        batch: Batch size of one step.
-        samples: Total number of samples, over all machines, between averages.
+        every: Steps of the fastest machine between two averages.
         matchmaking_s: Seconds that the machines spend looking for peers.
+        bits: Bits per value on the wire, 8 or 16.
     """
 
-    def __init__(self, node: NodeInfo, *args: Any, batch: int, samples: int, matchmaking_s: float) -> None:
+    def __init__(self, node: NodeInfo, *args: Any, every: int, matchmaking_s: float, bits: int) -> None:
         hivemind = importlib.import_module("hivemind")
         super().__init__(node, *args)
-        peers_file, peers = Path(node.run), []
+        peers_file, peers = Path(node.peers_file), []
         while node.number and not peers:
             time.sleep(0.1)
             peers = peers_file.read_text(encoding="utf-8").split() if peers_file.exists() else []
         dht = hivemind.DHT(initial_peers=peers, start=True, host_maddrs=[f"/ip4/{node.address}/tcp/0"], use_relay=False)
         if node.number == 0:
             peers_file.write_text(" ".join(map(str, dht.get_visible_maddrs())), encoding="utf-8")
-        compression = hivemind.compression.Float16Compression()
+        codecs = {8: hivemind.compression.Uniform8BitQuantization, 16: hivemind.compression.Float16Compression}
+        compression = codecs[bits]()
         self.optimizer = hivemind.Optimizer(
             dht=dht,
             run_id="race",
-            batch_size_per_step=batch,
-            target_batch_size=samples,
+            batch_size_per_step=BATCH,
+            target_batch_size=round(sum(BATCH * every / slowdown for slowdown in node.slowdowns)),
             optimizer=self.optimizer,
             use_local_updates=True,
             matchmaking_time=matchmaking_s,
             averaging_timeout=20.0,
             state_averaging_compression=compression,
             grad_compression=compression,
-            averager_opts={"request_timeout": matchmaking_s / 2, "target_group_size": node.machines},
+            averager_opts={"request_timeout": matchmaking_s / 2, "target_group_size": len(node.slowdowns)},
             tracker_opts={"min_refresh_period": 0.5},
         )
-
-
-class GradientMail(Alone):
-    """Decoupled DiLoCo over a storage bucket.
-
-    GradientMail's `run` owns the training loop. It therefore runs in its own thread, which alternates with the
-    training thread.
-
-    Args:
-        every: Steps between averages.
-        fragments: Number of model fragments, which are averaged in turn.
-        keep: Whether a delayed average preserves the steps taken in the meantime.
-    """
-
-    def __init__(self, node: NodeInfo, *args: Any, every: int, fragments: int, keep: bool = False) -> None:
-        gradientmail = importlib.import_module("gradientmail")
-        alignment = gradientmail.Carry() if keep else gradientmail.Overwrite()
-        super().__init__(node, *args)
-        os.environ |= KEYS
-        session = gradientmail.Session(
-            self.model,
-            algorithm=gradientmail.DiLoCo(sync_every=every, fragments=fragments, alignment=alignment),
-            mailbox=gradientmail.S3Mailbox("race", "run", endpoint_url=f"http://{node.server}"),
-            node_id=f"machine{node.number}",
-        )
-        session.join()
-        self._turn, self._taken = threading.Semaphore(0), threading.Semaphore(0)
-        threading.Thread(target=session.run, args=(self._step, itertools.repeat(None)), daemon=True).start()
-        self._turn.acquire()
-
-    def _step(self, _: None) -> int:
-        self._turn.release()
-        self._taken.acquire()
-        return 1
-
-    def update(self, loss: Tensor) -> None:
-        super().update(loss)
-        self._taken.release()
-        self._turn.acquire()
-
-
-class Forgather(Alone):
-    """forgather's worker for custom training loops, as in its DiLoCo documentation.
-
-    Args:
-        every: Steps of the fastest machine between averages. Slower machines take fewer steps.
-        fragments: Number of model fragments, which are averaged in turn while training continues.
-    """
-
-    def __init__(self, node: NodeInfo, *args: Any, every: int, fragments: int = 1) -> None:
-        diloco = importlib.import_module("forgather.ml.diloco")
-        super().__init__(node, *args)
-        worker = diloco.DiLoCoWorker(
-            self.model,
-            self.optimizer,
-            node.server,
-            sync_every=max(1, round(every / node.slowness)),
-            worker_id=f"machine{node.number}",
-            num_fragments=fragments,
-        )
-        worker.__enter__()
 
 
 class Loscar(Alone):
@@ -291,85 +191,49 @@ class System:
     Attributes:
         label: Name in the result table.
         make: Adapter class.
-        settings: Keyword arguments of the adapter.
-        server: Server command, with the placeholders `{listen}`, `{seed}`, `{directory}`, `{machines}` and
-            `{min_machines}`.
-        joint: Whether one machine processes the batches of all machines at the speed of the slowest. This baseline
-            shows the cost of communication.
+        server: Server command, with the placeholders `{listen}` and `{machines}`.
+        settings: Initial keyword arguments of the adapter.
+        changes: Changes that tuning tries in this order. `lr` is the peak learning rate of the local optimizer.
     """
 
     label: str
     make: Callable[..., Alone]
-    settings: dict[str, Any] = field(default_factory=dict)
     server: str = ""
-    joint: bool = False
+    settings: dict[str, Any] = field(default_factory=dict)
+    changes: Sequence[dict[str, Any]] = ()
 
 
-LIGHTHOUSE = f"{__file__} lighthouse {{listen}} {{min_machines}}"
-BUCKET = f"{__file__} bucket {{listen}} {{directory}}"
-FORGATHER = f"{__file__} forgather {{listen}} {{machines}} {{seed}} {{directory}}"
-LOSCAR = "-m loscar_cli server --listen {listen} --insecure --min-workers {machines} --log-level warning --json"
 SYSTEMS = {
-    "loscar": System("LOSCAR", Loscar, server=LOSCAR),
-    "alone": System("one machine alone", Alone),
-    "ideal": System("gradients averaged at every step, without links", Alone, joint=True),
-    "every-step": System("gradients averaged at every step", EveryStep),
-    "local-sgd": System("Local SGD, every 100 steps", LocalSgd, {"every": 100}),
-    "diloco": System("torchft's DiLoCo, every 100 steps", DiLoCo, {"every": 100}, LIGHTHOUSE),
-    "diloco-streaming": System(
-        "torchft's Streaming DiLoCo, tuned",
-        DiLoCo,
-        {"every": 40, "fragments": 2, "delay": 10, "share": 0.5},
-        LIGHTHOUSE,
+    "loscar": System(
+        "LOSCAR",
+        Loscar,
+        server="-m loscar_cli server --listen {listen} --insecure --min-workers {machines} --log-level warning --json",
     ),
-    "hivemind": System("hivemind, as its guide says", Hivemind, {"samples": 525, "matchmaking_s": 3.0}),
-    "hivemind-tuned": System("hivemind, tuned", Hivemind, {"samples": 210, "matchmaking_s": 1.5}),
-    "gradientmail": System("GradientMail, as its README says", GradientMail, {"every": 100, "fragments": 8}, BUCKET),
-    "gradientmail-tuned": System(
-        "GradientMail with `Carry`", GradientMail, {"every": 40, "fragments": 2, "keep": True}, BUCKET
+    "torchft": System(
+        "Streaming DiLoCo (torchft)",
+        StreamingDiLoCo,
+        server="-m benchmarks.speedup._systems {listen} {machines}",
+        settings={"every": 40, "outer_lr": 0.7, "momentum": 0.9, "local_weight": 0.5},
+        changes=({"every": 20}, {"outer_lr": 1.2, "momentum": 0.7}, {"local_weight": 0.2}, {"lr": 1.5e-3}),
     ),
-    "forgather": System("forgather, every 100 steps", Forgather, {"every": 100}, FORGATHER),
-    "forgather-streaming": System("forgather with fragments", Forgather, {"every": 40, "fragments": 2}, FORGATHER),
+    "hivemind": System(
+        "Hivemind",
+        Hivemind,
+        settings={"every": 30, "matchmaking_s": 1.5, "bits": 16},
+        changes=({"every": 75}, {"bits": 8}, {"matchmaking_s": 3.0}, {"lr": 1.5e-3}),
+    ),
+    "alone": System("Fastest machine alone", Alone),
 }
-KEYS = {"AWS_ACCESS_KEY_ID": "race", "AWS_SECRET_ACCESS_KEY": "race-race", "AWS_DEFAULT_REGION": "us-east-1"}
 
 
-def lighthouse(listen: str, min_machines: str) -> None:
-    """Run torchft's lighthouse until the process is killed."""
+def run_lighthouse(listen: str, num_machines: str) -> None:
+    """Run torchft's coordination server until the process is killed."""
     from torchft.coordination import LighthouseServer
 
-    server = LighthouseServer(bind=listen, min_replicas=int(min_machines), join_timeout_ms=60_000)
+    server = LighthouseServer(bind=listen, min_replicas=int(num_machines), join_timeout_ms=60_000)
     print(server.address(), flush=True)
     sys.stdin.read()
 
 
-def bucket(listen: str, directory: str) -> None:
-    """Replace this process with a MinIO server, and create the bucket from a forked child."""
-    os.environ |= KEYS | {"MINIO_ROOT_USER": "race", "MINIO_ROOT_PASSWORD": "race-race"}
-    if os.fork():
-        os.execvp("minio", ["minio", "server", f"{directory}/bucket", "--address", listen, "--quiet"])
-    client = importlib.import_module("boto3").client("s3", endpoint_url=f"http://{listen}")
-    while True:
-        with contextlib.suppress(Exception):  # MinIO is not ready yet.
-            client.create_bucket(Bucket="race")
-            print("ready", flush=True)
-            return
-
-
-def forgather(listen: str, machines: str, seed: str, directory: str) -> None:
-    """Run forgather's server, starting from the shared initial model."""
-    from benchmarks.speedup._gpt import new_model
-
-    diloco, checkpoints = map(importlib.import_module, ("forgather.ml.diloco", "forgather.ml.sharded_checkpoint"))
-    host, port = listen.split(":")
-    torch.manual_seed(int(seed))
-    first = f"{directory}/first"
-    checkpoints.save_checkpoint(first, new_model(), safetensors=True)
-    server = diloco.DiLoCoServer(f"{directory}/server", int(machines), from_checkpoint=first, host=host, port=int(port))
-    print("ready", flush=True)
-    server.run()
-
-
 if __name__ == "__main__":
-    serve: Callable[..., None] = {"lighthouse": lighthouse, "bucket": bucket, "forgather": forgather}[sys.argv[1]]
-    serve(*sys.argv[2:])
+    run_lighthouse(*sys.argv[1:])

@@ -1,37 +1,35 @@
-"""Compare LOSCAR with other distributed training systems on the same task and links.
+"""Compare LOSCAR with torchft's Streaming DiLoCo and with Hivemind, on similar and on very unequal machines.
 
-Four machines train a character-level GPT of a million parameters, the last at half speed. Each machine is a network
-namespace behind a rate-limited, delayed link. Steps are padded with sleep to 200 ms, so that two cores suffice. All
-systems have the same initial model, samples, schedule and duration. The models are saved at every tenth of the run,
-and their average is evaluated afterward. "Idle" is the fraction of steps that a machine lost compared with training
-alone. The fraction of steps that overran shows how busy this machine was.
+Four machines train a character-level GPT of a million parameters. Each machine is a network namespace behind a
+rate-limited, delayed link. Steps are padded with sleep to 200 ms on the fastest machine, so that two cores suffice. All
+systems have the same initial model, samples, schedule and duration. The models are saved at every tenth of the run. A
+system's loss is that of the mean of its models or that of the fastest machine's model, whichever is lower.
 
-    sudo python benchmarks/speedup/compare_systems.py                                half an hour; records the result
-    sudo python benchmarks/speedup/compare_systems.py --systems hivemind             the other results are kept
-    sudo python benchmarks/speedup/compare_systems.py --link rtt=100ms,rate=5mbit    recorded as another scenario
-    sudo python benchmarks/speedup/compare_systems.py --lose 0.4,0.6                 machine 1 fails and returns
-    sudo python benchmarks/speedup/compare_systems.py --slowdown 1,4,10,10           a fleet with one fast machine
+torchft and Hivemind are tuned for each fleet with five full runs: each run changes the best settings so far, as
+`_systems.py` lists. LOSCAR keeps its defaults. Tuning has a seed of its own, and several of its runs share the host.
+The compared runs follow one at a time. Target: LOSCAR has the lowest final loss on both fleets.
 
-Requires Linux and root. The other systems need `pip install '.[race]'`. GradientMail and forgather also need Python
-3.12, MinIO on the PATH, `pip install 'gradientmail[s3]'`, and forgather's src directory on the PYTHONPATH.
+It needs Linux, root and `pip install '.[race]'`.
+
+    sudo python benchmarks/speedup/compare_systems.py      12 minutes for tuning, and 12 for each seed
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import fcntl
 import json
-import math
 import os
-import shlex
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import asdict, dataclass
+from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -40,257 +38,189 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
-from benchmarks._charts import time_to_loss
 from benchmarks._netns import Network
-from benchmarks.speedup._gpt import BATCH, TEST_WINDOWS, new_model, next_token_loss, sample_windows, split, symbols
-from benchmarks.speedup._system_worker import WorkerSpec
+from benchmarks.speedup import _system_worker
+from benchmarks.speedup._gpt import TEST_WINDOWS, new_model, next_token_loss, sample_windows, split, symbols
 from benchmarks.speedup._systems import SYSTEMS, NodeInfo
-from loscar_cli.options import parse_slowdowns
-from loscar_netem.link_spec import LinkSpec, parse_links
+from loscar_netem.link_spec import LinkSpec
 
-STEP_S, LR, MARKS = 0.2, 1e-3, 10
-SLOWDOWN = "1,1,1,2"
-PORT, START_S = 41000, 0.5
-HEADINGS = (
-    "system",
-    "test loss at the end",
-    "seconds to baseline loss",
-    "idle, worst, %",
-    "sent by a machine, MB",
-    "steps, fastest / slowest",
-    "overrun steps, %",
-)
+FLEETS = {"1, 1, 1, 0.5": (1, 1, 1, 2), "1, 0.25, 0.1, 0.1": (1, 4, 10, 10)}
+"""The slowdowns of each fleet's machines, by their speeds."""
+PEERS = ("torchft", "hivemind")
+STEP_S = 0.2
+DEFAULT_SETTINGS = {"lr": 1e-3}
+NUM_MARKS = 10
+TUNING_SEED = 100
+PORT = 41000
+START_DELAY_S = 0.5
+HEADINGS = ("Speeds", "System", "Final test loss", "Steps, fastest / slowest", "Sent per machine (MB)", "Overrun steps")
+
+Run = dict[str, Any]
+"""The record of one run in the result file."""
 
 
+@dataclass(frozen=True)
 class Trial:
-    """One run of one system with one seed.
+    """One run of the system `name` on machines with these `slowdowns`. `options` is the parsed command line."""
 
-    Args:
-        name: A key of `SYSTEMS`.
-        seed: Seed of the model and the samples.
-        links: Link of each machine.
-        options: Parsed command line.
-        scratch: Directory that contains `text.npy` and receives the saved models.
-    """
+    name: str
+    settings: dict[str, Any]
+    slowdowns: Sequence[float]
+    seed: int
+    options: argparse.Namespace
 
-    def __init__(
-        self, name: str, seed: int, links: Sequence[LinkSpec], options: argparse.Namespace, scratch: Path
-    ) -> None:
-        self._name, self._system, self._seed, self._options, self._scratch = name, SYSTEMS[name], seed, options, scratch
-        self._network, self._fleet_size = Network(links), len(links)
-        self._machines = 1 if name == "alone" or self._system.joint else len(links)
-        self._min_machines = self._machines - (options.lose is not None and self._machines > 1)
-        self._processes = contextlib.ExitStack()
+    def run(self, *, with_curve: bool = True) -> Run:
+        """Train and evaluate. Raise RuntimeError with the end of the log if a machine fails."""
+        with tempfile.TemporaryDirectory(prefix="loscar-race-") as directory:
+            scratch = Path(directory)
+            np.save(scratch / "text.npy", symbols())
+            run = {"seed": self.seed, "settings": self.settings, **self._train(scratch)}
+            marks = range(1, NUM_MARKS + 1) if with_curve else [NUM_MARKS]
+            run["losses"] = [evaluate(scratch, mark) for mark in marks]
+        print(self.name, self.slowdowns, json.dumps(run), file=sys.stderr, flush=True)
+        return run
 
-    def _start(self, host: int, command: Sequence[str]) -> subprocess.Popen[str]:
-        command = self._network.command(host, [sys.executable, *command])
-        log = self._processes.enter_context((self._scratch / "log").open("a", encoding="utf-8"))
-        pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
-        process = subprocess.Popen(command, text=True, bufsize=1, **pipes)
-        self._processes.callback(process.wait)
-        self._processes.callback(process.kill)
-        return process
+    def _train(self, scratch: Path) -> Run:
+        num_machines = len(self.slowdowns)
+        network = Network([LinkSpec.parse(self.options.link)] * num_machines)
+        log_path = scratch / "log"
 
-    def _machine(self, number: int, started: float = 0.0) -> subprocess.Popen[str]:
-        options, network, machines = self._options, self._network, self._machines
-        joint = self._system.joint
-        slowness = max(options.slowdown) if joint else options.slowdown[number]
+        def start(host: int, arguments: Sequence[str]) -> subprocess.Popen[str]:
+            command = network.command(host, [sys.executable, *arguments])
+            process = subprocess.Popen(command, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log)
+            cleanup.enter_context(process)
+            cleanup.callback(process.kill)
+            return process
+
+        def read_line(process: subprocess.Popen[str]) -> str:
+            assert process.stdout is not None
+            if line := process.stdout.readline():
+                return line
+            raise RuntimeError(f"{self.name} failed with {self.settings}:\n{log_path.read_text('utf-8')[-3000:]}")
+
+        with network.running(), log_path.open("ab") as log, contextlib.ExitStack() as cleanup:
+            if server := SYSTEMS[self.name].server:
+                read_line(start(0, server.format(listen=f"{network.address(0)}:{PORT}", machines=num_machines).split()))
+            machines = [start(i + 1, self._worker_arguments(i, network, scratch)) for i in range(num_machines)]
+            for machine in machines:
+                read_line(machine)
+            started_s = time.monotonic() + START_DELAY_S
+            bytes_before = sum(direction.bytes for direction in network.up[1:])
+            for machine in machines:
+                print(started_s, file=machine.stdin, flush=True)
+            reports = [json.loads(read_line(machine)) for machine in machines]
+        return {
+            "steps": [report["steps"] for report in reports],
+            "overrun_fraction": round(max(report["late"] for report in reports), 4),
+            "sent_bytes": (sum(direction.bytes for direction in network.up[1:]) - bytes_before) // num_machines,
+        }
+
+    def _worker_arguments(self, number: int, network: Network, scratch: Path) -> list[str]:
         node = NodeInfo(
-            number,
-            machines,
-            self._min_machines,
-            slowness,
-            network.address(number + 1),
-            f"{network.address(0)}:{PORT}",
-            f"{network.address(1)}:{PORT}",
-            str(self._scratch / "known"),
+            number=number,
+            slowdowns=self.slowdowns,
+            address=network.address(number + 1),
+            server=f"{network.address(0)}:{PORT}",
+            peers_file=str(scratch / "peers"),
         )
-        spec = WorkerSpec(
-            self._name,
-            asdict(node),
-            self._seed,
-            options.seconds,
-            slowness * STEP_S,
-            LR * math.sqrt(self._fleet_size) if joint else LR,  # Larger batches tolerate a higher learning rate.
-            BATCH * (self._fleet_size if joint else 1),
-            MARKS,
-            str(self._scratch / "text.npy"),
-            str(self._scratch / f"{number}.npz"),
-            started,
+        spec = _system_worker.WorkerSpec(
+            system=self.name,
+            node=asdict(node),
+            seed=self.seed,
+            seconds=self.options.seconds,
+            step_s=self.slowdowns[number] * STEP_S,
+            settings=self.settings,
+            marks=NUM_MARKS,
+            text=str(scratch / "text.npy"),
+            out=str(scratch / f"{number}.npz"),
         )
-        return self._start(number + 1, [str(Path(__file__).with_name("_system_worker.py")), json.dumps(asdict(spec))])
-
-    @staticmethod
-    def _read_json(process: subprocess.Popen[str]) -> Any:
-        """Return the next JSON line that `process` prints. Raise RuntimeError if it has exited."""
-        assert process.stdout is not None
-        line = process.stdout.readline()
-        if not line:
-            raise RuntimeError(f"a machine has ended with status {process.wait()}")
-        return json.loads(line)
-
-    def run(self) -> dict[str, Any]:
-        """Run all processes and return their metrics, without losses. Raise RuntimeError if a machine fails."""
-        network = self._network
-        with network.running(), self._processes:
-            if self._system.server:
-                placeholders: dict[str, Any] = {
-                    "machines": self._machines,
-                    "min_machines": self._min_machines,
-                    "seed": self._seed,
-                }
-                placeholders["directory"] = self._scratch
-                command = self._system.server.format(listen=f"{network.address(0)}:{PORT}", **placeholders)
-                server = self._start(0, shlex.split(command))
-                assert server.stdout is not None
-                server.stdout.readline()
-            machines = [self._machine(number) for number in range(self._machines)]
-            for machine in machines:
-                self._read_json(machine)
-            started = time.monotonic() + START_S
-            before = [direction.bytes for direction in network.up]
-            for machine in machines:
-                assert machine.stdin is not None
-                machine.stdin.write(f"{started}\n")
-            if self._options.lose and self._machines > 1:
-                self._replace_machine(machines, started)
-            metrics = [self._read_json(machine) for machine in machines]
-            sent = [direction.bytes - b for direction, b in zip(network.up, before, strict=True)]
-        return {"machines": metrics, "sent": sent[1 : self._machines + 1]}
-
-    def _replace_machine(self, machines: list[subprocess.Popen[str]], started: float) -> None:
-        """Kill machine 1, and start a replacement some time later."""
-        down_s, up_s = (started + fraction * self._options.seconds for fraction in self._options.lose)
-        time.sleep(max(0.0, down_s - time.monotonic()))
-        self._network.kill(2)  # Machine 1 runs on host 2.
-        time.sleep(max(0.0, up_s - time.monotonic()))
-        machines[1] = self._machine(1, started)
+        return [_system_worker.__file__, json.dumps(asdict(spec))]
 
 
-def loss_curve(scratch: Path, machines: int, windows: torch.Tensor) -> list[float]:
-    """Return the test loss of the average of all machines' models at each mark."""
-    model, saved = new_model(), [np.load(scratch / f"{number}.npz") for number in range(machines)]
+@torch.no_grad()
+def evaluate(scratch: Path, mark: int) -> float:
+    """Return the lower of two test losses at a mark: that of the mean model, and that of the fastest machine."""
+    _, test = split(torch.from_numpy(np.load(scratch / "text.npy")))
+    batches = sample_windows(test, TEST_WINDOWS, torch.Generator().manual_seed(0)).split(16)
+    saved = [np.load(path)[str(mark)] for path in sorted(scratch.glob("*.npz"))]
+    model = new_model()
     losses = []
-    for mark in map(str, range(1, MARKS + 1)):
-        mean = np.mean([models[mark] for models in saved if mark in models], axis=0)
-        nn.utils.vector_to_parameters(torch.from_numpy(mean), model.parameters())
-        with torch.no_grad():
-            losses.append(next_token_loss(model, windows).item())
-    return losses
+    for vector in (np.mean(saved, axis=0), saved[0]):
+        nn.utils.vector_to_parameters(torch.from_numpy(vector), model.parameters())
+        losses.append(statistics.fmean(next_token_loss(model, batch).item() for batch in batches))
+    return round(min(losses), 4)
 
 
-def times(seconds: float) -> list[float]:
-    """Return the times at which the models are saved."""
-    return [mark * seconds / MARKS for mark in range(1, MARKS + 1)]
+def final_loss(run: Run) -> float:
+    return float(run["losses"][-1])
 
 
-def final_losses(scenario: dict[str, Any]) -> dict[str, float]:
-    """Return the mean final test loss of each system that has not failed."""
-    return {
-        name: statistics.fmean(run["losses"][-1] for run in runs) for name, runs in scenario["runs"].items() if runs
-    }
+def tune(fleet: str, name: str, options: argparse.Namespace) -> list[Run]:
+    """Try each of a system's changes on top of the best settings so far, and return all runs."""
+    torch.set_num_threads(1)
+    best = DEFAULT_SETTINGS | SYSTEMS[name].settings
+    runs = []
+    for change in ({}, *SYSTEMS[name].changes):
+        runs.append(Trial(name, best | change, FLEETS[fleet], TUNING_SEED, options).run(with_curve=False))
+        best = min(runs, key=final_loss)["settings"]
+    return runs
 
 
-def loscar_is_best(scenario: dict[str, Any]) -> bool:
-    """Return whether LOSCAR has the lowest final loss, ignoring the baseline without links."""
-    ended = {name: loss for name, loss in final_losses(scenario).items() if not SYSTEMS[name].joint}
-    return min(ended, key=ended.__getitem__, default="") == "loscar"
-
-
-def row(name: str, scenario: dict[str, Any]) -> list[str]:
-    """Return one system's row in a scenario's table, averaged over the seeds."""
-    label, mean, settings = SYSTEMS[name].label, statistics.fmean, scenario["settings"]
-    runs, level, seconds = scenario["runs"][name], final_losses(scenario).get("alone"), settings["seconds"]
-    if not runs:
-        return [label, "failed", *[""] * (len(HEADINGS) - 2)]
-    curves = [list(zip(times(seconds), run["losses"], strict=True)) for run in runs]
-    reached = [None if level is None else time_to_loss(curve, level) for curve in curves]
-    machines = [[m for i, m in enumerate(run["machines"]) if i != 1 or not settings["lose"]] for run in runs]
-    steps = [[machine["steps"] for machine in present] for present in machines]
-    factors = [factor for i, factor in enumerate(settings["slowdown"]) if i != 1 or not settings["lose"]]
-    possible = [seconds / STEP_S / factor for factor in factors[: len(steps[0])]]
+def make_row(fleet: str, name: str, runs: Sequence[Run]) -> list[str]:
+    """Return the cells under `HEADINGS`. Steps that overran their time show that the host was too busy."""
+    steps = np.mean([run["steps"] for run in runs], axis=0)
     return [
-        label,
-        _bench.spread([run["losses"][-1] for run in runs], 3),
-        "not reached" if None in reached else f"{mean(t for t in reached if t is not None):.0f}",
-        f"{100 * max(0.0, *(1 - n / limit for each in steps for n, limit in zip(each, possible, strict=True))):.0f}",
-        f"{mean(mean(run['sent']) for run in runs) / 1e6:.0f}",
-        f"{mean(each[0] for each in steps):.0f} / {mean(each[-1] for each in steps):.0f}",
-        f"{100 * max(machine['late'] for present in machines for machine in present):.0f}",
+        fleet,
+        SYSTEMS[name].label,
+        _bench.spread([final_loss(run) for run in runs]),
+        f"{steps[0]:.0f} / {steps[-1]:.0f}",
+        f"{statistics.fmean(run['sent_bytes'] for run in runs) / 1e6:.0f}",
+        f"{max(run['overrun_fraction'] for run in runs):.0%}",
     ]
 
 
-def table(scenario: dict[str, Any]) -> list[list[str]]:
-    return [row(name, scenario) for name in SYSTEMS if name in scenario["runs"]]
-
-
-def table_of_all(recorded: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return a table of the final test losses with one column per scenario."""
-    headings, rows = ["system"], {name: [system.label] for name, system in SYSTEMS.items()}
-    for scenario in recorded:
-        links = " and ".join(dict.fromkeys(map(str, parse_links(scenario["settings"]["link"], 4))))
-        factors = ",".join(f"{factor:g}" for factor in scenario["settings"]["slowdown"])
-        fleet = "" if factors == SLOWDOWN else f", slowdowns {factors}"
-        headings.append(links + ", one machine lost" * bool(scenario["settings"]["lose"]) + fleet)
-        for name, cells in rows.items():
-            cells.append(row(name, scenario)[1] if name in scenario["runs"] else "")
-    return {"headings": headings, "rows": [cells for cells in rows.values() if any(cells[1:])]}
-
-
-def run_trials(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Run every system with every seed, and yield the system's name and the metrics."""
-    links, text = parse_links(options.link, 4), symbols()
-    _, test = split(torch.from_numpy(text))
-    windows = sample_windows(test, TEST_WINDOWS, torch.Generator().manual_seed(0))
-    for seed in map(int, options.seeds.split(",")):
-        for name in options.systems:
-            with tempfile.TemporaryDirectory(prefix="loscar-race-") as directory:
-                scratch = Path(directory)
-                np.save(scratch / "text.npy", text)
-                try:
-                    metrics = Trial(name, seed, links, options, scratch).run()
-                except RuntimeError as error:
-                    log_tail = (scratch / "log").read_text(encoding="utf-8", errors="replace")[-2000:]
-                    print(f"{name}, seed {seed}: {error}\n{log_tail}", file=sys.stderr, flush=True)
-                    continue
-                metrics |= {"seed": seed, "losses": loss_curve(scratch, len(metrics["machines"]), windows)}
-            print(f"{name}, seed {seed}: {metrics['losses'][-1]:.3f}", file=sys.stderr, flush=True)
-            yield name, metrics
+def make_tuning_table(tuning: dict[tuple[str, str], list[Run]]) -> dict[str, Any]:
+    rows = []
+    for (fleet, name), runs in tuning.items():
+        for run in runs:
+            settings = ", ".join(f"{key}={value}" for key, value in run["settings"].items())
+            remark = " (chosen)" if run is min(runs, key=final_loss) else ""
+            rows.append([*make_row(fleet, name, [run]), f"`{settings}`{remark}"])
+    return {"headings": [*HEADINGS, "Settings"], "rows": rows}
 
 
 def main() -> int:
-    parser = _bench.parser(__doc__)
-    parser.add_argument("--systems", default=",".join(SYSTEMS), help="comma-separated systems (default: all)")
-    parser.add_argument("--seconds", type=float, default=150.0, help="duration of each run (default 150)")
-    parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="as for loscar run (default %(default)s)")
-    parser.add_argument("--seeds", default="0", help="comma-separated seeds (default 0)")
-    parser.add_argument("--lose", metavar="FROM,TO", help="fractions of the run between which machine 1 is down")
-    parser.add_argument(
-        "--slowdown", default=SLOWDOWN, help="slowdowns of the four machines, fastest first (default %(default)s)"
-    )
+    parser = _bench.parser(__doc__, seeds="0")
+    parser.add_argument("--seconds", type=float, default=90.0, help="duration of each run (default %(default)s)")
+    parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="link of each machine (default %(default)s)")
+    parser.add_argument("--jobs", type=int, default=4, help="tuning runs at a time (default %(default)s)")
     options = parser.parse_args()
-    options.slowdown = parse_slowdowns(options.slowdown, 4)
-    options.systems = [name for name in options.systems.split(",") if name]
-    options.lose = [float(fraction) for fraction in options.lose.split(",")] if options.lose else None
-    settings = {"link": options.link, "seconds": options.seconds, "lose": options.lose, "slowdown": options.slowdown}
-    new_runs: dict[str, list[dict[str, Any]]] = {name: [] for name in options.systems}
-    for name, run in run_trials(options):
-        new_runs[name].append(run)
-    path = options.output or _bench.RESULTS / "race.json"
-    fcntl.flock(os.open(_bench.RESULTS, os.O_RDONLY), fcntl.LOCK_EX)  # Another instance may finish at the same time.
-    recorded = json.loads(path.read_text(encoding="utf-8"))["races"] if path.exists() else []
-    scenario = next((scenario for scenario in recorded if scenario["settings"] == settings), None)
-    if scenario is None:
-        recorded.append(scenario := {"settings": settings, "runs": {}})
-    scenario["runs"] |= new_runs
-    tables = {"links": table_of_all(recorded)}
-    for other in recorded:
-        if other["settings"]["slowdown"] != recorded[0]["settings"]["slowdown"]:
-            tables["heterogeneous"] = {"headings": HEADINGS, "rows": table(other)}
-    result = {"races": recorded, "tables": tables}
-    target = _bench.Target("LOSCAR ends best in all races", all(map(loscar_is_best, recorded)), "exactly", True)
-    text = "" if scenario is recorded[0] else _bench.table(HEADINGS, table(scenario))
-    return _bench.finish("race", options, result, HEADINGS, table(recorded[0]), [target], text)
+    if os.geteuid() != 0 or not all(map(find_spec, PEERS)):
+        parser.error("this benchmark needs root for its network namespaces, and `pip install '.[race]'`")
+    seeds = _bench.parse_seeds(options)
+    with ProcessPoolExecutor(options.jobs) as pool:
+        searches = {(fleet, name): pool.submit(tune, fleet, name, options) for fleet in FLEETS for name in PEERS}
+        tuning = {key: search.result() for key, search in searches.items()}
+
+    alone = [Trial("alone", DEFAULT_SETTINGS, [1], seed, options).run() for seed in seeds]
+    runs: dict[str, dict[str, list[Run]]] = {fleet: {} for fleet in FLEETS}
+    targets = []
+    for fleet, slowdowns in FLEETS.items():
+        for name in ("loscar", *PEERS):
+            settings = min(tuning[fleet, name], key=final_loss)["settings"] if name in PEERS else DEFAULT_SETTINGS
+            runs[fleet][name] = [Trial(name, settings, slowdowns, seed, options).run() for seed in seeds]
+        runs[fleet]["alone"] = alone
+        ours, *others = (statistics.fmean(map(final_loss, system_runs)) for system_runs in runs[fleet].values())
+        targets.append(_bench.Target(f"loss against the best other system, {fleet}", ours / min(others), "at most", 1))
+    result = {
+        "seconds": options.seconds,
+        "link": options.link,
+        "versions": {name: metadata.version(name) for name in PEERS},
+        "runs": runs,
+        "tables": {"tuning": make_tuning_table(tuning)},
+    }
+    rows = [make_row(fleet, name, runs[fleet][name]) for fleet in FLEETS for name in SYSTEMS]
+    return _bench.finish("race", options, result, HEADINGS, rows, targets)
 
 
 if __name__ == "__main__":
