@@ -23,7 +23,6 @@ from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.errors import NonFiniteError
 
 WORKERS, BATCH, SAMPLES = 4, 4, 32_000
-ROUNDS = (8, 32, 128)
 SYNC_FRACTION = 0.1
 GRID = (0.01, 0.05, 0.1)
 METHODS = ("mixvr, γ = 0.95", "mixvr, γ = 0.05", "local-sgd", "minibatch", "accelerated minibatch")
@@ -84,7 +83,9 @@ def gradients(task: Task, model: torch.nn.Module, chosen: Tensor) -> list[Tensor
 
 
 def main() -> int:
-    arguments = _simulated.parser(__doc__, seeds="0,1,2").parse_args()
+    parser = _simulated.parser(__doc__, seeds="0,1,2")
+    parser.add_argument("--rounds", type=int, nargs="+", default=[8, 32, 128], help="default: %(default)s")
+    arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
     task = _simulated.make_task("mnist", arguments)
     task.momentum = 0.0  # Local SGD uses plain SGD, like the other methods.
@@ -92,7 +93,7 @@ def main() -> int:
     chosen = torch.from_numpy(np.random.default_rng(0).permutation(len(data))[:SAMPLES])
     task.train = ArrayDataset(data.inputs[chosen], data.targets[chosen], data.transform)
     runs: list[dict[str, Any]] = []
-    for rounds in ROUNDS:
+    for rounds in arguments.rounds:
         for method in METHODS:
             grid_accuracies = {g: accuracy(task, method, rounds, g, seeds[0]) for g in GRID}
             rate = max(grid_accuracies, key=lambda g: grid_accuracies[g])
@@ -106,7 +107,7 @@ def main() -> int:
     for method in METHODS:
         method_runs = [r for r in runs if r["method"] == method]
         rows.append((method, *(_bench.spread([100 * a for a in r["accuracy"]], 2) for r in method_runs)))
-    headings = ("accuracy, %", *(f"{rounds} rounds" for rounds in ROUNDS))
+    headings = ("accuracy, %", *(f"{rounds} rounds" for rounds in arguments.rounds))
     return _bench.finish("claim_mixvr_mnist", arguments, {"runs": runs}, headings, rows)
 
 
