@@ -88,9 +88,16 @@ def machine() -> dict[str, Any]:
 
 
 def commit() -> str:
-    """Return the current commit, with "+" if there are uncommitted changes, or "" outside a repository."""
-    command = ["git", "-C", str(ROOT), "describe", "--always", "--exclude=*", "--dirty=+"]
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    """Return the current commit, with "+" if the code has uncommitted changes, or "" outside a repository."""
+
+    def git(*arguments: str) -> str:
+        return subprocess.run(
+            ["git", "-C", ROOT, *arguments], capture_output=True, text=True, check=False
+        ).stdout.strip()
+
+    # The results and charts of earlier benchmarks do not change what is measured.
+    changes = git("status", "--porcelain", "--untracked-files=no", "--", ":!benchmarks/results", ":!docs", ":!*.md")
+    return git("rev-parse", "--short", "HEAD") + ("+" if changes else "")
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:

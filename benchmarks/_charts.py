@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from benchmarks import _plots
-from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -27,29 +26,7 @@ GRAY = "#777777"
 LOSCAR: dict[str, Any] = {"color": _plots.BLUE, "linewidth": 2.4, "zorder": 3}
 SINGLE_MACHINE: dict[str, Any] = {"color": GRAY, "linewidth": 2.4, "label": "Single machine"}
 STREAMING_DILOCO: dict[str, Any] = {"color": _plots.VERMILLION, "linewidth": 1.3, "linestyle": "-."}
-DILOCO: dict[str, Any] = {"color": _plots.GREEN, "linewidth": 1.3, "linestyle": ":"}
 OTHER_SYSTEM: dict[str, Any] = {"color": _plots.ORANGE, "linewidth": 1.3, "linestyle": "--"}
-
-FLEET_LABELS = {
-    "eight at 1": "8 equal machines",
-    "four at 1": "4 equal machines",
-    "1, 1": "2 equal machines",
-    "1, 0.5": "1 fast + 1 at half speed",
-    "1, 0.25, 0.1, 0.1": "1 fast + 3 that are 4–10× slower",
-    "1 and ten at 0.1": "1 fast + 10 that are 10× slower",
-    "1, 0.1": "1 fast + 1 that is 10× slower",
-    "1": "1 machine with LOSCAR's outer step",
-}
-"""The fleets of the speedup benchmark that the documentation shows, by their keys in the result."""
-
-
-def format_speedup(speedup: float) -> str:
-    """Return a speedup with one decimal, and a remark if it is too small to be useful."""
-    if round(speedup, 1) < 1:
-        return f"{speedup:.1f}× (slower)"
-    if speedup < MIN_USEFUL_SPEEDUP:
-        return "no gain"
-    return f"{speedup:.1f}×"
 
 
 def time_to_loss(curve: Curve, level: float) -> float | None:
@@ -98,63 +75,45 @@ def mark_time_saved(
     axes.annotate(text, (reached_s, level), (-8, -4), textcoords="offset points", ha="right", va="top")
 
 
-def speedup(result: Result) -> Figure:
-    """Draw the GPT's speedups as bars, averaged over the seeds."""
-    measured = result["speedups"]["gpt"]
-    fleets = [fleet for fleet in FLEET_LABELS if measured[fleet]]
-    figure = _plots.new_figure(2.9)
+def headline(result: Result) -> Figure:
+    """Draw the validation loss of the first seed's LoRA runs over the time since their first command started."""
+    styles = {
+        "equal": LOSCAR | {"label": "LOSCAR, two equal machines"},
+        "half": LOSCAR | {"label": "LOSCAR, second at half speed", "color": _plots.SKY, "linestyle": "--"},
+        "alone": SINGLE_MACHINE | {"label": "One machine"},
+        "ddp": STREAMING_DILOCO | {"label": "DDP, second at half speed"},
+    }
+    curves = {run["setup"]: run["curve"] for run in result["runs"] if run["workload"] == "lora" and "curve" in run}
+    figure = _plots.new_figure(3.4)
     axes = figure.subplots()
-    for row, fleet in enumerate(fleets):
-        values = measured[fleet]
-        mean = statistics.fmean(values)
-        axes.barh(row, mean, 0.65, color=_plots.BLUE)
-        label = format_speedup(mean)
-        axes.annotate(label, (mean, row), (4, 0), textcoords="offset points", va="center", fontweight="bold")
-    axes.barh(len(fleets), 1, 0.65, color=GRAY)
-    axes.axvline(1, color=GRAY, linewidth=1, linestyle="--")
-    axes.set_yticks(
-        range(len(fleets) + 1), [*(FLEET_LABELS[fleet] for fleet in fleets), "Single fast machine (baseline)"]
-    )
-    axes.invert_yaxis()
-    axes.margins(x=0.1)
-    axes.grid(False)
-    axes.set_title(
-        "Simulated training of a small GPT (124M-parameter traffic):\nmachines of similar speed gain most",
-        loc="left",
-        fontsize=10,
-        fontweight="bold",
-    )
-    axes.set_xlabel("Speedup to the same test loss (×, higher is better)")
+    for setup, style in styles.items():
+        plot_curve(axes, curves[setup], style, marker="o", label=f"{style['label']}: {curves[setup][-1][0]:.0f} s")
+    label_axes(axes, "SmolLM2-135M with LoRA, one CPU core per machine, 20 Mbit/s (first seed)")
+    axes.set_xlabel("Wall-clock time, including start-up (s)")
+    axes.set_ylabel("Validation loss (lower is better)")
+    axes.set_xlim(left=0)
     return figure
 
 
 def race(result: Result) -> Figure:
-    """Draw LOSCAR and the three best other systems in the first scenario, averaged over the seeds."""
-    scenario = result["races"][0]
-    curves = {
-        name: mean_curve([timed_curve(run["losses"], scenario["settings"]["seconds"]) for run in runs])
-        for name, runs in scenario["runs"].items()
-        if runs
-    }
+    """Draw the test loss of each system over time, with one panel per fleet, averaged over the seeds."""
     styles = {
         "loscar": LOSCAR | {"label": "LOSCAR"},
-        "diloco-streaming": STREAMING_DILOCO | {"label": "Streaming DiLoCo (torchft)"},
-        "diloco": DILOCO | {"label": "DiLoCo (torchft)"},
-        "hivemind-tuned": OTHER_SYSTEM | {"label": "Hivemind"},
+        "torchft": STREAMING_DILOCO | {"label": "Streaming DiLoCo (torchft)"},
+        "hivemind": OTHER_SYSTEM | {"label": "Hivemind"},
         "alone": SINGLE_MACHINE,
     }
     figure = _plots.new_figure(3.4)
-    axes = figure.subplots()
-    for name, style in styles.items():
-        if name in curves:
-            plot_curve(axes, curves[name], style)
-    if "loscar" in curves and "alone" in curves:
-        mark_time_saved(axes, curves["loscar"], curves["alone"])
-    label_axes(axes, "Small GPT on four emulated machines: LOSCAR and other systems")
+    panels = figure.subplots(1, len(result["runs"]), sharey=True)
+    for axes, (fleet, runs) in zip(panels, result["runs"].items(), strict=True):
+        for name, style in styles.items():
+            plot_curve(axes, mean_curve([timed_curve(run["losses"], result["seconds"]) for run in runs[name]]), style)
+        label_axes(axes, f"Machines with speeds {fleet}")
+        axes.label_outer()
     return figure
 
 
-CHARTS: dict[str, Callable[[Result], Figure]] = {"speedup": speedup, "race": race}
+CHARTS: dict[str, Callable[[Result], Figure]] = {"headline": headline, "race": race}
 """The chart of each result that has one, by the name of the result."""
 
 

@@ -10,14 +10,12 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import statistics
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks._bench import RESULTS, ROOT
-from benchmarks._charts import FLEET_LABELS, format_speedup
 
 CANDIDATES = ("README.md", "benchmarks/*.md", "docs/**/*.md", "tests/*.md")
 PAGES = sorted(
@@ -36,57 +34,12 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
 
-def split_work_sentence() -> str:
-    """Return the README's result: the time and the loss of three equal machines that split a script's work."""
-    rows = load("split_work")["table"]["rows"]
-    [(time, loss_change)] = [(row[3], row[6]) for row in rows if row[:2] == ["1, 1, 1", "3"]]
+def headline_sentence() -> str:
+    """Return the README's result: the speedup and the loss of two equal machines."""
+    case = load("headline")["cases"]["lora equal"]
     return (
-        f"In [a benchmark](docs/speedup.md#what-to-expect), **three equal machines finished an unchanged script in "
-        f"{float(time):.0%} of the time** of one,\nand the test loss changed by {loss_change.replace(' ', '')}. "
-        "The machines were processes on one host that trained a small GPT with gradient\naccumulation."
-    )
-
-
-def speedup_by_fleet() -> str:
-    """Return a table of the speedup for each mix of machines and each workload."""
-    speedups = load("speedup")["speedups"]
-    workloads = {"gpt": "GPT pretraining", "lora": "LoRA fine-tuning", "cifar10": "ResNet on CIFAR-10"}
-    rows = []
-    for fleet, label in FLEET_LABELS.items():
-        measured = [speedups[workload][fleet] for workload in workloads]
-        if any(measured):
-            rows.append([label, *(format_speedup(statistics.fmean(seeds)) if seeds else "–" for seeds in measured)])
-    return markdown_table(["Machines", *workloads.values()], rows)
-
-
-def outer_step_gain() -> str:
-    """Return a table of the GPT's speedups over the script alone, and over one machine that has the outer step."""
-    gpt = {fleet: statistics.fmean(seeds) for fleet, seeds in load("speedup")["speedups"]["gpt"].items() if seeds}
-    labels = dict(reversed(FLEET_LABELS.items()))
-    rows = [[labels[fleet], f"{gpt[fleet]:.2f}×", f"{gpt[fleet] / gpt['1']:.2f}×"] for fleet in labels if fleet in gpt]
-    return markdown_table(["Machines", "Over the script alone", "Over one machine with the outer step"], rows)
-
-
-def systems() -> str:
-    """Return a table that compares the systems, each with its best settings."""
-    labels = {
-        "LOSCAR": "LOSCAR",
-        "torchft's Streaming DiLoCo, tuned": "Streaming DiLoCo (torchft)",
-        "hivemind, tuned": "Hivemind",
-        "torchft's DiLoCo, every 100 steps": "DiLoCo (torchft)",
-        "Local SGD, every 100 steps": "Local SGD",
-        "one machine alone": "Single machine",
-        "forgather, every 100 steps": "forgather",
-        "GradientMail, as its README says": "GradientMail",
-        "gradients averaged at every step": "Gradient averaging at every step (as in DDP)",
-    }
-    recorded = {name: cells for name, *cells in load("race")["table"]["rows"]}
-    rows = []
-    for name, label in labels.items():
-        loss, seconds, _, sent, *_ = recorded[name]
-        rows.append([label, loss, "–" if name == "one machine alone" else seconds, sent])
-    return markdown_table(
-        ["System", "Final test loss", "Time to single-machine loss (s)", "Sent per machine (MB)"], rows
+        f"**Two equal machines fine-tuned SmolLM2-135M {case['speedup']:.2f} times as fast as one**, including "
+        f"start-up, and the validation loss\nchanged by {case['loss_change']:+.2%}."
     )
 
 
@@ -95,9 +48,9 @@ def provenance() -> str:
     rows = []
     for path in sorted(RESULTS.glob("*.json")):
         result = load(path.stem)
-        commit = result["machine"].get("commit")
+        machine = result["machine"]
         verdict = ("met" if result["met"] else "missed") if result["targets"] else "none"
-        rows.append([f"`{path.stem}`", result["machine"]["date"], f"`{commit}`" if commit else "not recorded", verdict])
+        rows.append([f"`{path.stem}`", machine["date"], f"`{machine['commit']}`", verdict])
     return markdown_table(["result", "date", "commit", "targets"], rows)
 
 
@@ -108,13 +61,7 @@ def result_table(name: str, verdict: bool = True) -> str:
         name: NAME for the main table of a result, or NAME.TABLE for an additional one.
         verdict: Whether to add a sentence that says if the benchmark met its targets.
     """
-    generators = {
-        "provenance": provenance,
-        "split_work_sentence": split_work_sentence,
-        "speedup_by_fleet": speedup_by_fleet,
-        "outer_step_gain": outer_step_gain,
-        "systems": systems,
-    }
+    generators = {"provenance": provenance, "headline_sentence": headline_sentence}
     if name in generators:
         return generators[name]()
     name, _, table_name = name.partition(".")
