@@ -18,7 +18,7 @@ from loscar.tasks import load_task
 
 WORKERS, ROUNDS = 2, 6
 SETTING = ["--workers", str(WORKERS), "--step-time", "40ms", "--link", "rtt=200ms,rate=100kbit"]
-SETTING += ["--density", "0.5", "--wire-dtype", "bfloat16"]
+SETTING += ["--density", "0.5", "--wire-dtype", "bfloat16", "--no-split-work"]
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 

@@ -22,7 +22,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     from loscar_core.protocol.config import RunConfig
 
     parser.add_argument("--params", metavar="D", required=True, help="trainable parameters of the model, such as 124M")
-    parser.add_argument("--step-time", metavar="TIME", required=True, help="duration of one optimizer step")
+    parser.add_argument("--step-time", metavar="TIME", required=True, help="time of one optimizer step without LOSCAR")
     parser.add_argument(
         "--link",
         metavar="SPEC",
@@ -33,7 +33,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--server-link", metavar="SPEC", help=text)
     parser.add_argument("--workers", metavar="N", default="4", help="number of workers")
     parser.add_argument("--slowdown", metavar="F[,F…]", default="1", help="how many times slower each worker is")
-    text = "estimate the speedup of machines that train at their own pace, instead of splitting a script's batches"
+    text = "plan for machines that train at their own pace, instead of splitting a script's batches"
     parser.add_argument("--no-split-work", action="store_true", help=text)
     options.add_json_option(parser)
     options.add_dataclass_options(parser.add_argument_group("fixed settings"), RunConfig, *CONFIG_OPTIONS)

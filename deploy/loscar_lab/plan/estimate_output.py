@@ -96,7 +96,7 @@ def print_plan(plan: RunEstimate, emulation: Sequence[str], console: Console) ->
         console.print("\n--round-timeout is set because the default would close rounds while workers are sending.")
     commands = build_commands(plan, emulation)
     for purpose, name in (
-        ("To try it on one machine", "try"),
+        ("To try these links on one machine, with workers that train at their own pace", "try"),
         ("To start it on the first machine", "launch"),
         ("On each other machine, with the join URL that this prints", "join"),
     ):

@@ -23,6 +23,7 @@ from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, resolve_num_coordinates
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.aggregation.autotune import MIN_ROUND_INTERVAL_S
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan, SimulationResult
@@ -51,6 +52,9 @@ HEARTBEAT_BYTES_PER_DAY = Traffic(up=101 * DAY_S / 2, down=29 * DAY_S / 2)
 TUNING_ROUNDS = 300
 """Rounds that are simulated to let auto-tuning converge."""
 
+MAX_FIRST_STEP_ROUNDS = 5000
+"""Limit of the additional rounds for the first step, before whose end the auto-tuner knows no step time."""
+
 MEASURED_ROUNDS = 50
 """Rounds that are simulated after tuning. The second half of them is averaged."""
 
@@ -77,7 +81,7 @@ class ClusterScenario:
         num_parameters: Number of trainable parameters of the model.
         config: The settings that the user has fixed.
         server_link: The server's own link, or None if it is unlimited. The links in `groups` already include it.
-        splits_work: Whether the machines split one script's batches. It affects only the expected speedup.
+        splits_work: Whether the machines split one script's batches.
     """
 
     num_parameters: int
@@ -94,6 +98,18 @@ class ClusterScenario:
     @property
     def workers(self) -> int:
         return sum(group.count for group in self.groups)
+
+    @property
+    def groups_during_run(self) -> tuple[WorkerGroup, ...]:
+        """The groups with the time between their optimizer steps during the run.
+
+        Machines that split work finish each step together. The script is assumed to have one micro-batch per machine
+        in a step, so a slower machine omits some steps.
+        """
+        if not self.splits_work:
+            return self.groups
+        shared_step_s = 1 / sum(group.count / group.step_s for group in self.groups)
+        return tuple(replace(group, step_s=max(shared_step_s, group.step_s / self.workers)) for group in self.groups)
 
 
 def divide_server_bandwidth(link: LinkSpec, server: LinkSpec, workers: int) -> LinkSpec:
@@ -230,7 +246,7 @@ class RunEstimate:
         policy = MemoryPolicy.for_model(d)
         low_precision = self.scenario.config.wire_dtype is not WireDtype.FLOAT32
         selection_bytes = 19 * k if self.scenario.config.selection is SelectionKind.RANDOM else 0
-        pending_values = min(d, k * max(group.step_s for group in self.scenario.groups) / self.round_s)
+        pending_values = min(d, k * max(group.step_s for group in self.scenario.groups_during_run) / self.round_s)
         if policy.spills_to_disk:  # The excess of pending values goes to disk.
             pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d)
         worker = 4 * d + 36 * k + round(4 * pending_values) + 3 * self.payload + selection_bytes
@@ -308,9 +324,12 @@ def _simulate(
 
 def estimate_run(scenario: ClusterScenario) -> RunEstimate:
     """Simulate the scenario and return its predicted settings and timing. Raises ConfigError if it is invalid."""
-    num_parameters, groups = scenario.num_parameters, scenario.groups
-    rounds = MEASURED_ROUNDS if scenario.config.has_fixed_sync_schedule else TUNING_ROUNDS + MEASURED_ROUNDS
-    config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE)
+    num_parameters, groups = scenario.num_parameters, scenario.groups_during_run
+    rounds = MEASURED_ROUNDS
+    if not scenario.config.has_fixed_sync_schedule:
+        first_step_rounds = int(min(group.step_s for group in groups) / MIN_ROUND_INTERVAL_S)
+        rounds += TUNING_ROUNDS + min(first_step_rounds, MAX_FIRST_STEP_ROUNDS)
+    config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE, split_work=scenario.splits_work)
     result, merges = _simulate(scenario, groups, config, identical_models=True)
     tuner = result.tuner
     assert tuner is not None

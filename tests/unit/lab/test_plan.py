@@ -59,8 +59,9 @@ def short_tuning(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def plan_for_link(link: str, **config: Any) -> RunEstimate:
-    """Return the plan for a million parameters, steps of 200 ms and 4 workers."""
-    return estimate_run(ClusterScenario(1_000_000, (WorkerGroup(0.2, LinkSpec.parse(link), 4),), RunConfig(**config)))
+    """Return the plan for a million parameters and 4 workers that each take steps of 200 ms."""
+    group = WorkerGroup(0.2, LinkSpec.parse(link), 4)
+    return estimate_run(ClusterScenario(1_000_000, (group,), RunConfig(**config), splits_work=False))
 
 
 # --- choice of settings -------------------------------------------------------------------------------------
@@ -106,12 +107,34 @@ def test_expected_speedup_is_range_or_none(flags: str, expected: str, capsys: py
 
 
 def test_expected_speedup_contains_measured_speedups() -> None:
-    for task, fleets in figures.load("speedup")["speedups"].items():
-        for name, measured in fleets.items():
-            fleet = speedup.FLEETS[name]
-            if len(fleet.speeds) > 1 and fleet.pause is None and fleet.leaves_at is None:
-                low, high = expected_speedup(fleet.speeds, splits_work=False)
-                assert all(low <= value <= high for value in measured), (task, name)
+    for name, measured in figures.load("speedup")["speedups"].items():
+        setup = speedup.SETUPS[name]
+        if len(setup.speeds) > 1 and setup.mbit == speedup.DEFAULT_MBIT:
+            low, high = expected_speedup(setup.speeds, splits_work=False)
+            assert low <= measured <= high, name
+
+
+@pytest.mark.parametrize(
+    ("workload", "setup", "slowdown", "mbit"),
+    [("lora", "equal", "1", 20), ("lora", "half", "1,2", 20), ("full", "equal", "1", 100)],
+)
+def test_plan_predicts_the_recorded_fine_tuning_runs(
+    workload: str, setup: str, slowdown: str, mbit: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    result = figures.load("headline")
+    alone = next(run for run in result["runs"] if (run["workload"], run["setup"]) == (workload, "alone"))
+    flags = ["--params", str(alone["parameters"]), "--step-time", f"{alone['step_s']}s", "--workers", "2"]
+    assert main(["plan", *flags, "--slowdown", slowdown, "--link", f"rtt=50ms,rate={mbit}mbit", "--json"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    assert plan["speedup_low"] <= result["cases"][f"{workload} {setup}"]["speedup"] <= plan["speedup_high"]
+
+
+@pytest.mark.parametrize("step_s", [2.0, pytest.param(60.0, marks=pytest.mark.slow)])
+def test_plan_of_split_work_has_shorter_steps_and_longer_sweeps(step_s: float) -> None:
+    group = WorkerGroup(step_s, LinkSpec.parse("rtt=10ms,rate=100mbit"), 2)
+    plan = estimate_run(ClusterScenario(8000, (group,), RunConfig()))
+    assert plan.round_s / plan.profiles[0].steps == pytest.approx(step_s / 2, rel=0.1)
+    assert 2.5 < plan.steps_per_coordinate < 4.5
 
 
 def test_expected_speedup_of_split_work_contains_measured_speedups() -> None:
@@ -214,7 +237,8 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
 def test_simulated_run_matches_plan(setting: str, capsys: pytest.CaptureFixture[str]) -> None:
     model = load_task("digits").make_model(0)
     size = sum(p.numel() for p in model.parameters())
-    assert main(["plan", "--params", str(size), "--step-time", "20ms", *shlex.split(setting), "--json"]) == 0
+    flags = ["--params", str(size), "--step-time", "20ms", "--no-split-work", *shlex.split(setting)]
+    assert main(["plan", *flags, "--json"]) == 0
     plan = json.loads(capsys.readouterr().out)
     command = ["simulate", *shlex.split(plan["commands"]["try"])[2:]]
     assert main([*command, "--rounds", "40", "--final-round", "none", "--json"]) == 0
@@ -363,7 +387,7 @@ def test_plan_with_a_slow_worker_fits_the_link_and_logs_nothing(processes: Proce
 def test_plan_predicts_no_more_values_per_second_than_the_cpus_can_average(workers: int) -> None:
     config = RunConfig(density=1 / 32, local_steps=1, overlap_steps=0, wire_dtype=WireDtype.INT4)
     group = WorkerGroup(0.5, LinkSpec.parse("none"), workers)
-    estimate = estimate_run(ClusterScenario(124_000_000, (group,), config))
+    estimate = estimate_run(ClusterScenario(124_000_000, (group,), config, splits_work=False))
     costs = DEFAULT_CPU_COSTS
     expected_ns = costs.worker_ns + workers * costs.server_ns_per_contribution + costs.outer_step_ns
     assert 1e9 * (estimate.round_s - group.step_s) / estimate.coordinates == pytest.approx(expected_ns, rel=0.05)
