@@ -109,7 +109,8 @@ def train_fleet(setup: Setup, steps: int, seed: int) -> tuple[float, int]:
         RunConfig(seed=seed, duration_s=steps * STEP_S),
         STEP_S,
         f"rtt=50ms,rate={setup.mbit}mbit",
-        lambda _, done: lr_at(done, task.lr),
+        # Workers take steps until the last round ends. Those after the run's duration must not count.
+        lambda _, done: lr_at(done, task.lr) if done < 1 else 0.0,
         # On the slowest link, transfers may take longer than the default timeouts.
         limits=ServerLimits(len(setup.speeds), worker_timeout_s=1e9, round_timeout_s=1e9, sizes=scaled_sizes(weight)),
         max_virtual_s=1e9,
