@@ -11,7 +11,7 @@ The compared runs follow one at a time. Target: LOSCAR has the lowest final loss
 
 It needs Linux, root and `pip install '.[race]'`.
 
-    sudo python benchmarks/speedup/compare_systems.py      12 minutes for tuning, and 12 for each seed
+    sudo python benchmarks/speedup/compare_systems.py      ten minutes for tuning, and ten for each seed
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ def make_tuning_table(tuning: dict[tuple[str, str], list[Run]]) -> dict[str, Any
 
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0")
-    parser.add_argument("--seconds", type=float, default=90.0, help="duration of each run (default %(default)s)")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of each run (default %(default)s)")
     parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="link of each machine (default %(default)s)")
     parser.add_argument("--jobs", type=int, default=4, help="tuning runs at a time (default %(default)s)")
     options = parser.parse_args()
