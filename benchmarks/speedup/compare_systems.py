@@ -6,12 +6,12 @@ systems have the same initial model, samples, schedule and duration. The models 
 system's loss is that of the mean of its models or that of the fastest machine's model, whichever is lower.
 
 torchft and Hivemind are tuned for each fleet with five full runs: each run changes the best settings so far, as
-`_systems.py` lists. LOSCAR keeps its defaults. Tuning has a seed of its own, and several of its runs share the host.
-The compared runs follow one at a time. Target: LOSCAR has the lowest final loss on both fleets.
+`_systems.py` lists. LOSCAR keeps its defaults. Tuning has a seed of its own. Only one run trains at a time, because steps
+overrun their time on a busy host. Target: LOSCAR has the lowest final loss on both fleets.
 
 It needs Linux, root and `pip install '.[race]'`.
 
-    sudo python benchmarks/speedup/compare_systems.py      ten minutes for tuning, and ten for each seed
+    sudo python benchmarks/speedup/compare_systems.py      20 runs for tuning, and 7 for each seed
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass
 from importlib import metadata
 from importlib.util import find_spec
@@ -157,7 +156,6 @@ def final_loss(run: Run) -> float:
 
 def tune(fleet: str, name: str, options: argparse.Namespace) -> list[Run]:
     """Try each of a system's changes on top of the best settings so far, and return all runs."""
-    torch.set_num_threads(1)
     best = DEFAULT_SETTINGS | SYSTEMS[name].settings
     runs = []
     for change in ({}, *SYSTEMS[name].changes):
@@ -193,15 +191,11 @@ def main() -> int:
     parser = _bench.parser(__doc__, seeds="0")
     parser.add_argument("--seconds", type=float, default=60.0, help="duration of each run (default %(default)s)")
     parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="link of each machine (default %(default)s)")
-    parser.add_argument("--jobs", type=int, default=4, help="tuning runs at a time (default %(default)s)")
     options = parser.parse_args()
     if os.geteuid() != 0 or not all(map(find_spec, PEERS)):
         parser.error("this benchmark needs root for its network namespaces, and `pip install '.[race]'`")
     seeds = _bench.parse_seeds(options)
-    with ProcessPoolExecutor(options.jobs) as pool:
-        searches = {(fleet, name): pool.submit(tune, fleet, name, options) for fleet in FLEETS for name in PEERS}
-        tuning = {key: search.result() for key, search in searches.items()}
-
+    tuning = {(fleet, name): tune(fleet, name, options) for fleet in FLEETS for name in PEERS}
     alone = [Trial("alone", DEFAULT_SETTINGS, [1], seed, options).run() for seed in seeds]
     runs: dict[str, dict[str, list[Run]]] = {fleet: {} for fleet in FLEETS}
     targets = []
