@@ -224,6 +224,7 @@ class AutoTuner:
         wire_dtype: Wire dtype of a round.
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
+        min_sweep_s: Duration to which the tuned pauses stretch a faster sweep; 0 if the pause has not been tuned.
     """
 
     def __init__(
@@ -242,6 +243,7 @@ class AutoTuner:
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
+        self.min_sweep_s = 0.0
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
             self._set_sweep_length(num_parameters / last_plan.count)
@@ -299,6 +301,7 @@ class AutoTuner:
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
+            self.min_sweep_s = min_sweep_s
             interval_s = max(min_interval_s, min_sweep_s * self.count / self._num_parameters)
             margin = PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL if is_prefetch_limited else math.sqrt(HYSTERESIS_FACTOR)
             self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes, margin=margin)

@@ -114,13 +114,17 @@ def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Se
     step_s = min((seconds for seconds in speeds if seconds is not None), default=0.0)
     min_cost_s = max(MIN_STRAGGLER_DELAY_S, MIN_STRAGGLER_DELAY_STEPS * step_s)
     ratio = STRAGGLER_LATENCY_RATIO
+    # Latency that only shortens the pauses delays nothing, even if a worker on the server's machine is much faster.
+    min_sweep_s = sync.tuner.min_sweep_s
     unlimited = [peer for peer in peers if not peer.hello.is_bandwidth_limited]
     if member.hello.is_bandwidth_limited and unlimited:
         peers = unlimited
         ratio = LIMITED_STRAGGLER_LATENCY_RATIO
         min_cost_s *= LIMITED_STRAGGLER_DELAY_FACTOR
+        min_sweep_s = 0.0
     median_s = statistics.median_low(peer.stats.recent_latency_s for peer in peers)
-    cost_s = (latency_s - median_s) * sync.replica.vector.size / sync.tuner.count
+    sweep_length = sync.replica.vector.size / sync.tuner.count
+    cost_s = latency_s * sweep_length - max(median_s * sweep_length, min_sweep_s)
     return latency_s >= ratio * median_s and cost_s >= min_cost_s
 
 
