@@ -6,8 +6,8 @@ systems have the same initial model, samples, schedule and duration. The models 
 system's loss is that of the mean of its models or that of the fastest machine's model, whichever is lower.
 
 torchft and Hivemind are tuned for each fleet with five full runs: each run changes the best settings so far, as
-`_systems.py` lists. LOSCAR keeps its defaults. Tuning has a seed of its own. Only one run trains at a time, because steps
-overrun their time on a busy host. Target: LOSCAR has the lowest final loss on both fleets.
+`_systems.py` lists. LOSCAR keeps its defaults. Tuning has a seed of its own. Only one run trains at a time,
+because steps overrun their time on a busy host. Target: LOSCAR has the lowest final loss on both fleets.
 
 It needs Linux, root and `pip install '.[race]'`.
 

@@ -13,7 +13,7 @@ Targets with LoRA: equal machines are at least 1.75 times as fast as one, and wi
 1.35 times, both at no higher validation loss. With the second at half speed, LOSCAR is at least 1.5 times as fast
 as DDP. It needs Linux, root and two idle cores, and downloads the models and tiny Shakespeare.
 
-    sudo python benchmarks/speedup/headline.py      about 50 minutes
+    sudo python benchmarks/speedup/headline.py      about an hour
     sudo python benchmarks/speedup/headline.py --steps 20 --seeds 0 --output FILE      a check of the setup
 
 With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
@@ -269,12 +269,15 @@ def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--steps", type=int, default=80, help="optimizer steps of a run (default %(default)s)")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory for tiny Shakespeare")
+    parser.add_argument("--full-only", action="store_true", help="measure only `full`, as the result headline_full")
     arguments = parser.parse_args()
     if os.geteuid() != 0 or len(os.sched_getaffinity(0)) < 2:
         parser.error("this benchmark needs root for its network namespaces, and two cores")
     seeds = _bench.parse_seeds(arguments)
     jobs = [(*case, seed) for seed in seeds for case in REPEATED_CASES]
     jobs += [(*case, seeds[0]) for case in FIRST_SEED_CASES]
+    workloads = ["full"] if arguments.full_only else list(WORKLOADS)
+    jobs = [job for job in jobs if job[0] in workloads]
     download_missing(CharLm.files, arguments.data_dir)
     text = CharLm.files[0].find(arguments.data_dir).read_text(encoding="utf-8")
     runs = []
@@ -282,13 +285,18 @@ def main() -> int:
         scratch = Path(name)
         (scratch / "train.txt").write_text(text[:TRAIN_CHARACTERS], encoding="utf-8")
         (scratch / "validation.txt").write_text(text[TRAIN_CHARACTERS:][:VALIDATION_CHARACTERS], encoding="utf-8")
-        experiments = {key: Experiment(workload, arguments.steps, scratch) for key, workload in WORKLOADS.items()}
+        experiments = {key: Experiment(WORKLOADS[key], arguments.steps, scratch) for key in workloads}
         for number, (workload, setup, seed) in enumerate(jobs):
             run = experiments[workload].measure(SETUPS[setup], seed, scratch / str(number), with_curve=seed == seeds[0])
             runs.append({"workload": workload, "setup": setup, "seed": seed, **run})
             print(json.dumps(runs[-1]), file=sys.stderr, flush=True)
 
     summary = summarize(runs)
+    headings = ["Model", "Setup", "Seeds", "Time (s)", "Speedup", "Validation loss", "Loss change"]
+    rows = summary.pop("rows")
+    result = {"steps": arguments.steps, "runs": runs, **summary}
+    if arguments.full_only:
+        return _bench.finish("headline_full", arguments, result, headings, rows)
     equal, half = summary["cases"]["lora equal"], summary["cases"]["lora half"]
     [over_ddp] = ratios(select(runs, "lora", "ddp"), select(runs, "lora", "half"), "seconds")
     targets = [
@@ -298,9 +306,6 @@ def main() -> int:
         _bench.Target("loss_change_half", half["loss_change"], "at most", 0.0),
         _bench.Target("speedup_over_ddp", over_ddp, "at least", 1.5),
     ]
-    headings = ["Model", "Setup", "Seeds", "Time (s)", "Speedup", "Validation loss", "Loss change"]
-    rows = summary.pop("rows")
-    result = {"steps": arguments.steps, "runs": runs, **summary}
     return _bench.finish("headline", arguments, result, headings, rows, targets)
 
 
