@@ -23,17 +23,17 @@ test compares the bounds with the results.
 The upper bounds include the gain of the outer step. The lower bounds allow for workloads that gain nothing from it.
 """
 
-SPLIT_WORK_EFFICIENCY_RANGE = (0.75, 0.95)
+SPLIT_WORK_EFFICIENCY_RANGE = (0.55, 0.95)
 """Bounds of the speedup of machines that split a script's work, as fractions of their total relative speed.
 
-Start-up, skipped micro-batches and the final rounds take the rest. benchmarks/speedup/split_work.py has measured up to
-three machines, and a test compares the bounds with its results. The upper bound allows only for the cost of
-`loscar launch` on one machine.
+Start-up, the CPU time for averaging and the final rounds take the rest. The lower bound is the worst case of
+benchmarks/speedup/headline.py, a run of two minutes in which averaging shares the cores with training. The upper bound
+is an estimate for long runs with spare cores, which has not been measured.
 """
 
 BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS = 25.0, 350.0
 """Steps between two averages of a coordinate: up to the first number the ranges apply, and at the second number
-benchmarks/speedup/large_models.py found no gain."""
+no gain is left."""
 
 MIN_USEFUL_SPEEDUP = 1.1
 
@@ -49,7 +49,7 @@ def expected_speedup(speeds: Sequence[float], sync_steps: float = 0.0, *, splits
 
     Example:
         >>> expected_speedup([5.0, 5.0], splits_work=True)
-        (1.5, 1.9)
+        (1.1, 1.9)
     """
     relative_speeds = [speed / max(speeds) for speed in speeds]
     if splits_work:

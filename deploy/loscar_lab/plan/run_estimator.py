@@ -23,7 +23,7 @@ from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, resolve_num_coordinates
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.aggregation.autotune import MIN_ROUND_INTERVAL_S
+from loscar_core.server.aggregation.autotune import HYSTERESIS_FACTOR, MAX_INT1_TRANSFER_STEPS, MIN_ROUND_INTERVAL_S
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan, SimulationResult
@@ -322,9 +322,23 @@ def _simulate(
     return Simulation(plan, on_merge=lambda merge: merges[merge.worker].append(merge)).run(), merges
 
 
+def _steps_per_simulated_step(scenario: ClusterScenario) -> float:
+    """Return how many real steps one simulated step stands for, which bounds the time of the simulation.
+
+    If even the fastest link needs very many steps for the model, the auto-tuner's choices no longer depend on them.
+    """
+    if scenario.config.has_fixed_sync_schedule or scenario.config.density is not None:
+        return 1.0
+    size = payload_size(WireDtype.INT1, scenario.num_parameters)
+    transfer_steps = min(_transfer_seconds(size, group.link.up) / group.step_s for group in scenario.groups_during_run)
+    return max(1.0, transfer_steps / (HYSTERESIS_FACTOR * MAX_INT1_TRANSFER_STEPS))
+
+
 def estimate_run(scenario: ClusterScenario) -> RunEstimate:
     """Simulate the scenario and return its predicted settings and timing. Raises ConfigError if it is invalid."""
-    num_parameters, groups = scenario.num_parameters, scenario.groups_during_run
+    num_parameters = scenario.num_parameters
+    stride = _steps_per_simulated_step(scenario)
+    groups = tuple(replace(group, step_s=stride * group.step_s) for group in scenario.groups_during_run)
     rounds = MEASURED_ROUNDS
     if not scenario.config.has_fixed_sync_schedule:
         first_step_rounds = int(min(group.step_s for group in groups) / MIN_ROUND_INTERVAL_S)
@@ -339,7 +353,7 @@ def estimate_run(scenario: ClusterScenario) -> RunEstimate:
     profiles, flights_s = [], []
     for group, merged in zip(groups, merges, strict=True):
         profile = _measure_profile(group, merged)
-        profiles.append(profile)
+        profiles.append(replace(profile, steps=stride * profile.steps, overlap_steps=stride * profile.overlap_steps))
         if not profile.is_straggler:
             records = [merge.record for merge in merged[-MEASURED_ROUNDS // 2 :]]
             since_capture_s = fmean(record.received_s - (record.captured_s or 0.0) for record in records)

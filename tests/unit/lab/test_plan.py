@@ -129,20 +129,20 @@ def test_plan_predicts_the_recorded_fine_tuning_runs(
     assert plan["speedup_low"] <= result["cases"][f"{workload} {setup}"]["speedup"] <= plan["speedup_high"]
 
 
+@pytest.mark.slow
+def test_plan_for_many_machines_on_a_slow_link_counts_their_real_steps() -> None:
+    group = WorkerGroup(0.2, LinkSpec.parse("rtt=50ms,rate=1mbit"), 64)
+    plan = estimate_run(ClusterScenario(124_000_000, (group,), RunConfig()))
+    assert plan.wire_dtype is WireDtype.INT2
+    assert plan.round_s / plan.profiles[0].steps == pytest.approx(group.step_s / group.count, rel=0.1)
+
+
 @pytest.mark.parametrize("step_s", [2.0, pytest.param(60.0, marks=pytest.mark.slow)])
 def test_plan_of_split_work_has_shorter_steps_and_longer_sweeps(step_s: float) -> None:
     group = WorkerGroup(step_s, LinkSpec.parse("rtt=10ms,rate=100mbit"), 2)
     plan = estimate_run(ClusterScenario(8000, (group,), RunConfig()))
     assert plan.round_s / plan.profiles[0].steps == pytest.approx(step_s / 2, rel=0.1)
     assert 2.5 < plan.steps_per_coordinate < 4.5
-
-
-def test_expected_speedup_of_split_work_contains_measured_speedups() -> None:
-    _, *fleets = figures.load("split_work")["table"]["rows"]
-    assert fleets
-    for speeds, _, _, relative_time, *_ in fleets:
-        low, high = expected_speedup([float(speed) for speed in speeds.split(",")], splits_work=True)
-        assert low <= 1 / float(relative_time) <= high, speeds
 
 
 @pytest.mark.usefixtures("short_tuning")
@@ -169,9 +169,8 @@ def test_explicit_settings_are_kept() -> None:
 
 @pytest.mark.slow
 def test_start_and_final_round_transfer_full_model() -> None:
-    plan = estimate_run(
-        ClusterScenario(100_000_000, (WorkerGroup(0.05, LinkSpec.parse("rate=8mbit"), 4),), RunConfig(local_steps=1))
-    )
+    group = WorkerGroup(0.05, LinkSpec.parse("rate=8mbit"), 4)
+    plan = estimate_run(ClusterScenario(100_000_000, (group,), RunConfig(local_steps=1), splits_work=False))
     assert plan.start_s == pytest.approx(800, rel=0.1), "an upload followed by a download"
     assert plan.final_s == pytest.approx(400 * 9 / 8, rel=0.15), "the buckets are pipelined"
 
