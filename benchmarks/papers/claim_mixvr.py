@@ -1,4 +1,4 @@
-"""Measure the excess loss of Local MixVR on single-pass logistic regression.
+"""Measure the excess loss of Local MixVR on single-pass logistic regression, by number of rounds.
 
 N = 16,384 samples are drawn from a population (the a9a training set, or 32,768 synthetic rows) and split among M
 workers. Each worker uses K = N/(MR) samples in each of R rounds. The excess loss is the population loss minus its
@@ -12,7 +12,7 @@ For MixVR, R counts synchronizations, each of which takes two of LOSCAR's rounds
 Target: for R ≥ M, the excess loss of MixVR is at least 1.5 times lower than that of Local SGD's last average. The
 table also shows the ratio to the better of the two Local SGD results.
 
-    python benchmarks/papers/claim_mixvr.py      about ten minutes
+    python benchmarks/papers/claim_mixvr.py      about half an hour
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from benchmarks import _bench, _simulated
 from loscar.tasks.base import ArrayDataset, Evaluation, Task
 
 SAMPLES = 16_384
-CASES = ((4, 4), (16, 16))
-"""The numbers of workers and rounds. R = M is the fewest rounds that the target covers."""
+WORKERS = (4, 16)
+ROUNDS = (4, 16, 64)
 SYNC_FRACTION = 0.1
 GRID = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 TARGET = 1.5
@@ -177,17 +177,20 @@ def main() -> int:
     runs: list[dict[str, Any]] = []
     for name, population in (("synthetic", synthetic()), ("a9a", a9a(arguments))):
         min_loss = Convex(*population, 0).min_loss()
-        for workers, rounds in CASES:
-            for method in METHODS:
-                grid_losses = {g: excess(method, population, min_loss, workers, rounds, g, seeds[0]) for g in GRID}
-                rate = min(grid_losses, key=lambda g: grid_losses[g])
-                other_seeds = [excess(method, population, min_loss, workers, rounds, rate, seed) for seed in seeds[1:]]
-                runs.append({"data": name, "workers": workers, "rounds": rounds, "method": method, "lr": rate})
-                runs[-1] |= {
-                    "excess": [grid_losses[rate], *other_seeds],
-                    "tried": {str(g): e for g, e in grid_losses.items()},
-                }
-                print(runs[-1], file=sys.stderr, flush=True)
+        for workers in WORKERS:
+            for rounds in ROUNDS:
+                for method in METHODS:
+                    grid_losses = {g: excess(method, population, min_loss, workers, rounds, g, seeds[0]) for g in GRID}
+                    rate = min(grid_losses, key=lambda g: grid_losses[g])
+                    other_seeds = [
+                        excess(method, population, min_loss, workers, rounds, rate, seed) for seed in seeds[1:]
+                    ]
+                    runs.append({"data": name, "workers": workers, "rounds": rounds, "method": method, "lr": rate})
+                    runs[-1] |= {
+                        "excess": [grid_losses[rate], *other_seeds],
+                        "tried": {str(g): e for g, e in grid_losses.items()},
+                    }
+                    print(runs[-1], file=sys.stderr, flush=True)
     return report(arguments, runs)
 
 
@@ -199,12 +202,14 @@ def report(arguments: argparse.Namespace, runs: list[dict[str, Any]]) -> int:
 
     rows, ratios = [], []
     for data in ("synthetic", "a9a"):
-        for workers, rounds in CASES:
-            selected = [excess_losses(data, workers, rounds, method) for method in METHODS]
-            ours, last, mean = map(statistics.fmean, selected[:3])
-            ratios.append(last / ours)
-            cells = [_bench.spread(values, 1) for values in selected]
-            rows.append((data, workers, rounds, *cells, f"{last / ours:.2f}", f"{min(last, mean) / ours:.2f}"))
+        for workers in WORKERS:
+            for rounds in ROUNDS:
+                selected = [excess_losses(data, workers, rounds, method) for method in METHODS]
+                ours, last, mean = map(statistics.fmean, selected[:3])
+                if rounds >= workers:
+                    ratios.append(last / ours)
+                cells = [_bench.spread(values, 1) for values in selected]
+                rows.append((data, workers, rounds, *cells, f"{last / ours:.2f}", f"{min(last, mean) / ours:.2f}"))
     headings = ("data", "M", "R", *METHODS, "local-sgd / mixvr", "better one / mixvr")
     target = _bench.Target("ratio", min(ratios), "at least", TARGET)
     return _bench.finish("claim_mixvr", arguments, {"runs": runs}, headings, rows, [target])
