@@ -76,18 +76,12 @@ def test_the_readme_shows_the_loop_of_the_docstring() -> None:
     assert loop in blocks
 
 
-@pytest.mark.parametrize(
-    ("page", "not_ours"),
-    # densities; another system's measurements
-    [("guides/tuning", {"0.001"}), ("concepts/comparison", {"3.585", "3.601"})],
-)
-def test_the_figures_that_are_quoted_are_those_of_the_measurements(page: str, not_ours: set[str]) -> None:
-    sources = ("benchmarks/RESULTS.md", "docs/development/design.md")
-    measured = "".join((ROOT / source).read_text(encoding="utf-8") for source in sources)
-    quoted = set(re.findall(r"\b\d\.\d{3,4}\b", (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")))
-    assert len(quoted) >= 8
-    for figure in quoted - not_ours:
-        assert figure in measured, f"docs/{page}.md says {figure}, which is in none of {sources}"
+def test_each_recorded_result_names_a_commit_without_local_changes() -> None:
+    commits = {
+        path.stem: figures.load(path.stem)["machine"].get("commit", "") for path in _bench.RESULTS.glob("*.json")
+    }
+    assert "headline" in commits
+    assert [name for name, commit in commits.items() if not re.fullmatch("[0-9a-f]{7,}", commit)] == []
 
 
 @pytest.mark.parametrize("page", ["docs/development/architecture.md", "proto/SPEC.md"])

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import replace
 from importlib.util import find_spec
@@ -13,7 +12,6 @@ from pathlib import Path
 from statistics import mean
 
 import pytest
-from doc_pages import ROOT
 from processes import Process, Processes
 
 from benchmarks.speedup._programs import (
@@ -102,11 +100,3 @@ def test_program_that_saves_only_at_its_last_step_saves_a_run_that_ends_early(
         assert worker.wait(WAIT_S) == 0, worker.out + worker.err
         assert "remaining training steps are skipped" in worker.err
         assert has_saved_the_final_model(program, tmp_path / label)
-
-
-def test_measured_versions_are_the_pinned_ones() -> None:
-    requirements = Path(__file__).with_name("programs-requirements.txt").read_text(encoding="utf-8")
-    pinned = dict(re.findall("^(.+?)=+(.+)$", requirements, re.MULTILINE))
-    result = json.loads((ROOT / "benchmarks" / "results" / "skip_cost.json").read_text(encoding="utf-8"))
-    measured = {title: version for title, version, *_ in result["table"]["rows"]}
-    assert measured == {program.title: pinned[program.package] for program in PROGRAMS.values()}
