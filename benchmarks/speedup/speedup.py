@@ -12,7 +12,6 @@ One machine under LOSCAR shows what the outer step gains as an optimizer. The re
 
 from __future__ import annotations
 
-import math
 import statistics
 import sys
 from collections.abc import Sequence
@@ -22,7 +21,6 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from scipy.interpolate import make_interp_spline
 from threadpoolctl import threadpool_limits
 
 from benchmarks import _bench
@@ -127,7 +125,9 @@ def to_speedup(loss: float, alone_losses: Sequence[float]) -> float:
     The loss is interpolated linearly in the logarithm of the length, and extrapolated beyond both ends.
     """
     losses, lengths = zip(*sorted(zip(alone_losses, ALONE_LENGTHS, strict=True)), strict=True)
-    return math.exp(make_interp_spline(losses, np.log(lengths), k=1)(loss))
+    upper = int(np.clip(np.searchsorted(losses, loss), 1, len(losses) - 1))
+    fraction = (loss - losses[upper - 1]) / (losses[upper] - losses[upper - 1])
+    return lengths[upper - 1] * (lengths[upper] / lengths[upper - 1]) ** fraction
 
 
 def main() -> int:
