@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 
 import grpc
 
-from loscar_core.compression.packed import load_kernels
+from loscar_core.compression.packed import PackedCodec, load_kernels
 from loscar_core.errors import ConnectError, LoscarError, MalformedMessageError, MissingStateError, StopDeniedError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
@@ -246,7 +246,9 @@ class ParameterService:
                 if stream is not None and not isinstance(error, MissingStateError):
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
             case fx.RunStarted() if self.machine.replica is not None:
-                if MemoryPolicy.for_model(self.machine.replica.vector.size, self.machine.limits.sizes).compiles_codecs:
+                policy = MemoryPolicy.for_model(self.machine.replica.vector.size, self.machine.limits.sizes)
+                fixed_dtype = self.machine.config.wire_dtype
+                if policy.compiles_codecs and (fixed_dtype is None or isinstance(fixed_dtype.codec, PackedCodec)):
                     # Rounds use the NumPy codecs until the thread has finished.
                     threading.Thread(target=load_kernels, name="load kernels").start()
             case fx.RoundCommitted(position=position):

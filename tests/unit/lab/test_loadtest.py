@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import signal
 import sys
 from typing import Any
 
@@ -48,6 +49,18 @@ def test_every_contribution_is_measured(processes: Processes) -> None:
     assert lines[0] == "4 workers, 1,000 of 20,000 coordinates per round, link none"
     assert lines[1].startswith("40 rounds in ")
     assert len(lines) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("wire_dtype", "needs_numba"), [("float32", False), ("int4", True)])
+def test_server_loads_numba_only_for_packed_values(processes: Processes, wire_dtype: str, needs_numba: bool) -> None:
+    """Loading it takes about a second of CPU time, which a load test would attribute to its rounds."""
+    flags = "--min-workers", "1", "--density", "0.001", "--wire-dtype", wire_dtype
+    server = processes.server(*flags, program=("-X", "importtime", "-m", "loscar_cli"))
+    result_of(processes.loscar("loadtest", server.address, "--workers", "1", "--rounds", "20", "--json"))
+    server.signal(signal.SIGTERM)
+    server.wait()
+    assert ("numba" in server.err) == needs_numba
 
 
 @pytest.mark.slow
