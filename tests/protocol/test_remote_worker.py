@@ -12,4 +12,5 @@ from loscar_netem.link_spec import LinkSpec
 @pytest.mark.parametrize(("link", "num_stragglers"), [("rtt=100ms,rate=100mbit", 0), ("rtt=100ms,rate=1mbit", 1)])
 def test_remote_worker_is_a_straggler_only_if_its_latency_exceeds_the_pauses(link: str, num_stragglers: int) -> None:
     groups = WorkerGroup(2.0, LinkSpec.parse("none")), WorkerGroup(2.0, LinkSpec.parse(link))
-    assert estimate_run(ClusterScenario(14_000_000, groups, RunConfig())).num_stragglers == num_stragglers
+    scenario = ClusterScenario(14_000_000, groups, RunConfig(split_work=True))
+    assert estimate_run(scenario).num_stragglers == num_stragglers

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from argparse import ArgumentParser, Namespace
+from dataclasses import replace
 from itertools import groupby
 from typing import TYPE_CHECKING
 
@@ -56,9 +57,8 @@ def read_scenario(args: Namespace) -> ClusterScenario:
     return ClusterScenario(
         options.parse_int("--params", args.params, 1, 1 << 40),
         tuple(groups),
-        options.read_run_config(args),
+        replace(options.read_run_config(args), split_work=not args.no_split_work),
         server_link,
-        splits_work=not args.no_split_work,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import shlex
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from rich.console import Console
@@ -33,10 +34,11 @@ def build_commands(plan: RunEstimate, emulation: Sequence[str]) -> dict[str, str
         emulation: The options that describe the links and the workers' speeds to `loscar run`.
     """
     timeout_s = round_timeout_s(plan)
-    options = to_arguments(to_settings(plan.scenario.config))
+    config = plan.scenario.config
+    options = to_arguments(to_settings(replace(config, split_work=False)))  # Neither command has --split-work.
     if timeout_s is not None:
         options.append(f"--round-timeout={timeout_s:g}s")
-    mode = [] if plan.scenario.splits_work else ["--no-split-work"]
+    mode = [] if config.split_work else ["--no-split-work"]
     return {
         "launch": shlex.join(["loscar", "launch", *mode, *options, "--", "python", "train.py"]),
         "join": "loscar join JOIN_URL -- python train.py",

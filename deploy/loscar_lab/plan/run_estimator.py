@@ -81,7 +81,6 @@ class ClusterScenario:
         num_parameters: Number of trainable parameters of the model.
         config: The settings that the user has fixed.
         server_link: The server's own link, or None if it is unlimited. The links in `groups` already include it.
-        splits_work: Whether the machines split one script's batches.
     """
 
     num_parameters: int
@@ -89,7 +88,6 @@ class ClusterScenario:
     config: RunConfig
     server_link: LinkSpec | None = None
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
-    splits_work: bool = True
 
     def __post_init__(self) -> None:
         if self.config.selection is SelectionKind.TOPK:
@@ -106,7 +104,7 @@ class ClusterScenario:
         Machines that split work finish each step together. The script is assumed to have one micro-batch per machine
         in a step, so a slower machine omits some steps.
         """
-        if not self.splits_work:
+        if not self.config.split_work:
             return self.groups
         shared_step_s = 1 / sum(group.count / group.step_s for group in self.groups)
         return tuple(replace(group, step_s=max(shared_step_s, group.step_s / self.workers)) for group in self.groups)
@@ -219,8 +217,9 @@ class RunEstimate:
         busy = fastest * min(group.step_s for group in self.scenario.groups)
         if fastest not in synchronous_speeds:
             synchronous_speeds = [fastest]
-        low, _ = expected_speedup(synchronous_speeds, self.steps_per_coordinate, splits_work=self.scenario.splits_work)
-        _, high = expected_speedup(all_speeds, self.steps_per_coordinate, splits_work=self.scenario.splits_work)
+        splits_work = self.scenario.config.split_work
+        low, _ = expected_speedup(synchronous_speeds, self.steps_per_coordinate, splits_work=splits_work)
+        _, high = expected_speedup(all_speeds, self.steps_per_coordinate, splits_work=splits_work)
         return busy * low, busy * high
 
     @property
@@ -343,7 +342,7 @@ def estimate_run(scenario: ClusterScenario) -> RunEstimate:
     if not scenario.config.has_fixed_sync_schedule:
         first_step_rounds = int(min(group.step_s for group in groups) / MIN_ROUND_INTERVAL_S)
         rounds += TUNING_ROUNDS + min(first_step_rounds, MAX_FIRST_STEP_ROUNDS)
-    config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE, split_work=scenario.splits_work)
+    config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE)
     result, merges = _simulate(scenario, groups, config, identical_models=True)
     tuner = result.tuner
     assert tuner is not None

@@ -61,7 +61,7 @@ def short_tuning(monkeypatch: pytest.MonkeyPatch) -> None:
 def plan_for_link(link: str, **config: Any) -> RunEstimate:
     """Return the plan for a million parameters and 4 workers that each take steps of 200 ms."""
     group = WorkerGroup(0.2, LinkSpec.parse(link), 4)
-    return estimate_run(ClusterScenario(1_000_000, (group,), RunConfig(**config), splits_work=False))
+    return estimate_run(ClusterScenario(1_000_000, (group,), RunConfig(**config)))
 
 
 # --- choice of settings -------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ def test_plan_predicts_the_recorded_fine_tuning_runs(
 @pytest.mark.slow
 def test_plan_for_many_machines_on_a_slow_link_counts_their_real_steps() -> None:
     group = WorkerGroup(0.2, LinkSpec.parse("rtt=50ms,rate=1mbit"), 64)
-    plan = estimate_run(ClusterScenario(124_000_000, (group,), RunConfig()))
+    plan = estimate_run(ClusterScenario(124_000_000, (group,), RunConfig(split_work=True)))
     assert plan.wire_dtype is WireDtype.INT2
     assert plan.round_s / plan.profiles[0].steps == pytest.approx(group.step_s / group.count, rel=0.1)
 
@@ -140,7 +140,7 @@ def test_plan_for_many_machines_on_a_slow_link_counts_their_real_steps() -> None
 @pytest.mark.parametrize("step_s", [2.0, pytest.param(60.0, marks=pytest.mark.slow)])
 def test_plan_of_split_work_has_shorter_steps_and_longer_sweeps(step_s: float) -> None:
     group = WorkerGroup(step_s, LinkSpec.parse("rtt=10ms,rate=100mbit"), 2)
-    plan = estimate_run(ClusterScenario(8000, (group,), RunConfig()))
+    plan = estimate_run(ClusterScenario(8000, (group,), RunConfig(split_work=True)))
     assert plan.round_s / plan.profiles[0].steps == pytest.approx(step_s / 2, rel=0.1)
     assert 2.5 < plan.steps_per_coordinate < 4.5
 
@@ -170,7 +170,7 @@ def test_explicit_settings_are_kept() -> None:
 @pytest.mark.slow
 def test_start_and_final_round_transfer_full_model() -> None:
     group = WorkerGroup(0.05, LinkSpec.parse("rate=8mbit"), 4)
-    plan = estimate_run(ClusterScenario(100_000_000, (group,), RunConfig(local_steps=1), splits_work=False))
+    plan = estimate_run(ClusterScenario(100_000_000, (group,), RunConfig(local_steps=1)))
     assert plan.start_s == pytest.approx(800, rel=0.1), "an upload followed by a download"
     assert plan.final_s == pytest.approx(400 * 9 / 8, rel=0.15), "the buckets are pipelined"
 
@@ -386,7 +386,7 @@ def test_plan_with_a_slow_worker_fits_the_link_and_logs_nothing(processes: Proce
 def test_plan_predicts_no_more_values_per_second_than_the_cpus_can_average(workers: int) -> None:
     config = RunConfig(density=1 / 32, local_steps=1, overlap_steps=0, wire_dtype=WireDtype.INT4)
     group = WorkerGroup(0.5, LinkSpec.parse("none"), workers)
-    estimate = estimate_run(ClusterScenario(124_000_000, (group,), config, splits_work=False))
+    estimate = estimate_run(ClusterScenario(124_000_000, (group,), config))
     costs = DEFAULT_CPU_COSTS
     expected_ns = costs.worker_ns + workers * costs.server_ns_per_contribution + costs.outer_step_ns
     assert 1e9 * (estimate.round_s - group.step_s) / estimate.coordinates == pytest.approx(expected_ns, rel=0.05)
