@@ -13,6 +13,7 @@ Target: for R ≥ M, the excess loss of MixVR is at least 1.5 times lower than t
 table also shows the ratio to the better of the two Local SGD results.
 
     python benchmarks/papers/claim_mixvr.py      about half an hour
+    python benchmarks/papers/claim_mixvr.py --workers 4 --rounds 16      two of the twelve cases
 """
 
 from __future__ import annotations
@@ -172,13 +173,15 @@ _TRAINERS = {
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
+    parser.add_argument("--workers", type=int, nargs="+", choices=WORKERS, default=WORKERS, help="values of M")
+    parser.add_argument("--rounds", type=int, nargs="+", choices=ROUNDS, default=ROUNDS, help="values of R")
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
     runs: list[dict[str, Any]] = []
     for name, population in (("synthetic", synthetic()), ("a9a", a9a(arguments))):
         min_loss = Convex(*population, 0).min_loss()
-        for workers in WORKERS:
-            for rounds in ROUNDS:
+        for workers in arguments.workers:
+            for rounds in arguments.rounds:
                 for method in METHODS:
                     grid_losses = {g: excess(method, population, min_loss, workers, rounds, g, seeds[0]) for g in GRID}
                     rate = min(grid_losses, key=lambda g: grid_losses[g])
@@ -202,8 +205,8 @@ def report(arguments: argparse.Namespace, runs: list[dict[str, Any]]) -> int:
 
     rows, ratios = [], []
     for data in ("synthetic", "a9a"):
-        for workers in WORKERS:
-            for rounds in ROUNDS:
+        for workers in arguments.workers:
+            for rounds in arguments.rounds:
                 selected = [excess_losses(data, workers, rounds, method) for method in METHODS]
                 ours, last, mean = map(statistics.fmean, selected[:3])
                 if rounds >= workers:
@@ -211,8 +214,8 @@ def report(arguments: argparse.Namespace, runs: list[dict[str, Any]]) -> int:
                 cells = [_bench.spread(values, 1) for values in selected]
                 rows.append((data, workers, rounds, *cells, f"{last / ours:.2f}", f"{min(last, mean) / ours:.2f}"))
     headings = ("data", "M", "R", *METHODS, "local-sgd / mixvr", "better one / mixvr")
-    target = _bench.Target("ratio", min(ratios), "at least", TARGET)
-    return _bench.finish("claim_mixvr", arguments, {"runs": runs}, headings, rows, [target])
+    targets = [_bench.Target("ratio", min(ratios), "at least", TARGET)] if ratios else []
+    return _bench.finish("claim_mixvr", arguments, {"runs": runs}, headings, rows, targets)
 
 
 if __name__ == "__main__":
