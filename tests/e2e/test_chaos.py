@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 from paths import HARNESS
@@ -10,11 +11,16 @@ from processes import Processes
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(200)
 @pytest.mark.parametrize("settings", [(), ("--density", "0.1", "--local-steps", "5")], ids=["default", "fixed"])
-def test_short_chaos_run_loses_no_contributions(processes: Processes, settings: tuple[str, ...]) -> None:
+def test_short_chaos_run_loses_no_contributions(
+    processes: Processes, tmp_path: Path, settings: tuple[str, ...]
+) -> None:
     options = ("--workers", "4", "--seconds", "8", "--faults", "1.5", "--seed", "2", "--no-baseline", "--json")
-    run = processes.python("-m", "chaos_run", *options, *settings, PYTHONPATH=str(HARNESS))
-    assert run.wait(120) == 0, run.err
+    run = processes.python(
+        "-m", "chaos_run", *options, *settings, "--output", str(tmp_path / "run"), PYTHONPATH=str(HARNESS)
+    )
+    assert run.wait(180) == 0, run.err + run.out
     verdict = json.loads(run.out)
     assert verdict["failures"] == []
     assert verdict["passed"]

@@ -205,7 +205,8 @@ def test_workers_survive_a_server_crash_and_save_after_a_stop(processes: Process
 
     counts = count_batches(records)
     assert len(counts) < STEPS * ACCUMULATION
-    assert sum(count > 1 for count in counts.values()) == ACCUMULATION
+    # The first worker to return may be given micro-batches that the other one holds from the previous server.
+    assert ACCUMULATION <= sum(count > 1 for count in counts.values()) <= 2 * ACCUMULATION
     assert all(len(record["rates"]) == STEPS for record in records)
     assert all(len(record["trained"]) > 3 * ACCUMULATION for record in records)  # Neither took all work at the start.
 

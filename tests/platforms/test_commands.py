@@ -254,7 +254,8 @@ def test_model_that_needs_temporary_files_and_compiled_codecs_trains(machine: Ma
 
 
 def test_exit_status_of_a_command_is_passed_on(machine: Machine) -> None:
-    finish(machine.loscar("join", "--", "python", "-c", "import loscar_core; raise SystemExit(42)"), 42)
+    _, url = start_server(machine)
+    finish(machine.loscar("join", url, "--", "python", "-c", "import loscar_core; raise SystemExit(42)"), 42)
 
 
 def test_unreachable_server_is_explained(machine: Machine) -> None:

@@ -70,6 +70,7 @@ def violates(chaos: RandomSchedule | LinkSchedule, seed: int) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(10 * MAX_SEEDS)
 @pytest.mark.parametrize("rule", [*RULES, *TRAINING_MUTATIONS])
 def test_disabling_a_rule_violates_an_invariant(rule: str) -> None:
     """The same schedule passes with the rule enabled."""

@@ -169,6 +169,6 @@ def test_invariants_hold_with_replays_in_random_schedules(
 
     monkeypatch.setattr(IncomingSnapshot, "begin", counting_begin)
     schedule = RandomSchedule(cut=0.01, cuts=30, kill=0.0005, joiners=2, backlog=3, rounds=12, sizes=sizes)
-    for seed in range(3):
+    for seed in range(5):
         replace(schedule, selections=(selection,)).run(seed)
     assert num_replays >= 3

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -329,6 +330,8 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
         rng.choice([1, 2, 3]), seed=seed, cls=CountingCluster, final_round=FinalRound.NONE, wire_dtype=wire_dtype
     )
     cluster.expected_errors = (SupersededError,)  # The dead worker's hello may arrive after its successor has joined.
+    # A worker that resumes from an old checkpoint cannot confirm the latest round, so a majority may never form.
+    cluster.limits = replace(cluster.limits, recovery_timeout_s=60.0)
     incarnations = [cluster.workers[0]]
     for _ in range(3):
         cluster.run(until=lambda: reached_round(cluster, cluster.workers[0].engine.replica.position.round + 1))

@@ -20,6 +20,7 @@ from controlled_link import ControlledLink
 
 from chaos_run.faults import LEASE_S, Fault, killable_workers
 from chaos_run.options import ChaosOptions
+from loscar._sync.retry_policy import MAX_BACKOFF_S
 from loscar_cli.launch.processes import ChildProcess, ChildProcesses
 from loscar_cli.options import to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError
@@ -170,7 +171,7 @@ class ChaosRun:
                 "min_workers": options.workers,
                 "worker_timeout": LEASE_S,
                 "round_timeout": "2s",
-                "recovery_timeout": "6s",
+                "recovery_timeout": 2 * MAX_BACKOFF_S,  # Every worker must try to reconnect within this time.
                 "start_delay": "500ms",
                 "linger": "10m",
                 "event_log": str(directory / "events.jsonl"),

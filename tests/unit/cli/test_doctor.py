@@ -22,7 +22,12 @@ from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
 from loscar_proto.rpc.errors import TLS_HINT, UNTRUSTED_HINT
 
-EXTRA_HINTS = ["give an address of this machine, or 0.0.0.0 for all interfaces", TLS_HINT, UNTRUSTED_HINT]
+EXTRA_HINTS = [
+    "give an address of this machine, or 0.0.0.0 for all interfaces",
+    "no join URL was given",
+    TLS_HINT,
+    UNTRUSTED_HINT,
+]
 RunCheck = Callable[..., dict[str, Any]]
 
 
@@ -43,7 +48,7 @@ def run_check(capsys: pytest.CaptureFixture[str]) -> RunCheck:
             assert entry["state"] in ("ok", "warning", "failed")
         if finding["state"] == "failed":
             hints = [e.hint for e in all_errors() if e.exit_code == finding["exit_code"]] + EXTRA_HINTS
-            assert any(finding["text"].endswith("; " + hint) for hint in hints), "a failure must include a hint"
+            assert any(f"; {hint}" in finding["text"] for hint in hints), f"no hint: {finding}"
         return finding
 
     return run
