@@ -79,7 +79,7 @@ def test_environment_without_loscar_stops_with_an_install_command(processes: Pro
     python, site_packages = make_environment(tmp_path / "other")
     (site_packages / "borrowed.pth").write_text(str(Path(torch.__file__).parents[1]))
     command = python, "-c", "import torch; print('trained')"
-    worker = processes.loscar("join", "--", *command, cwd=tmp_path, PYTHONPATH="")
+    worker = processes.loscar("join", processes.server().address, "--", *command, cwd=tmp_path, PYTHONPATH="")
     assert worker.wait() == ConfigError.exit_code
     assert worker.out == ""
     assert f"LOSCAR is not installed for {python}" in worker.err
@@ -94,7 +94,7 @@ def test_environment_without_loscar_stops_with_an_install_command(processes: Pro
 def test_process_without_the_variables_is_reported_while_it_runs(processes: Processes, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     script = shlex.join([sys.executable, "-c", f"import torch; open({str(pipe)!r}).read()"])
-    worker = processes.loscar("join", "--", "sh", "-c", f"env -i {script}; true")
+    worker = processes.loscar("join", processes.server().address, "--", "sh", "-c", f"env -i {script}; true")
     wait_until(lambda: "has loaded PyTorch without LOSCAR" in worker.err, "the worker has warned")
     pipe.write_text("")
     assert worker.wait() == ConfigError.exit_code

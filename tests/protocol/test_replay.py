@@ -169,6 +169,8 @@ def test_invariants_hold_with_replays_in_random_schedules(
 
     monkeypatch.setattr(IncomingSnapshot, "begin", counting_begin)
     schedule = RandomSchedule(cut=0.01, cuts=30, kill=0.0005, joiners=2, backlog=3, rounds=12, sizes=sizes)
-    for seed in range(5):
+    for seed in range(30):  # Ranges are seldom replayed, because their values are often no larger than their rounds.
         replace(schedule, selections=(selection,)).run(seed)
+        if seed >= 2 and num_replays >= 3:
+            break
     assert num_replays >= 3
