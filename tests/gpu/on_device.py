@@ -206,9 +206,9 @@ def test_workers_choose_the_device_and_resume_on_it(processes: Processes, tmp_pa
 
     def start(name: str) -> Process:
         files = {option: str(tmp_path / f"{name}.{option}") for option in ("checkpoint", "save-model")}
-        flags = {"server": server.address, "task": "tiny_task:Normalised", "name": name, **files}
+        flags = {"task": "tiny_task:Normalised", "name": name, **files}
         arguments = [f"--{option}={value}" for option, value in flags.items()]
-        return processes.loscar("join", *arguments, cwd=HARNESS, PRETEND_REPORTS=str(reports_file))
+        return processes.loscar("join", server.address, *arguments, cwd=HARNESS, PRETEND_REPORTS=str(reports_file))
 
     def wait_for_rounds() -> None:
         last = status_of(server.address).round + 3
