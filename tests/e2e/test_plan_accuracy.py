@@ -60,15 +60,17 @@ def test_run_matches_the_plan(
         # ends, which adds up to one contribution.
         first, last = merges[0], merges[-1]
         days = (last["merged_s"] - first["merged_s"]) / 86_400
-        for direction in ("up", "down"):
-            assert summary[f"bytes_{direction}"][worker] == ROUNDS * plan["round_payload_bytes"]
+        # A contribution that precedes the worker's first step has no values.
+        num_uploads = ROUNDS if first["local_steps"] else ROUNDS - 1
+        for direction, count in (("up", num_uploads), ("down", ROUNDS)):
+            assert summary[f"bytes_{direction}"][worker] == count * plan["round_payload_bytes"]
             assert _bytes_between(last, first, direction) / days == pytest.approx(
                 plan["worker_payload_bytes_per_day"], rel=0.1
             )
             wire = summary[f"bytes_wire_{direction}"][worker] - _initial_model_bytes(plan, worker, direction)
             framing = plan[f"round_wire_bytes_{direction}"] - plan["round_payload_bytes"]
             assert 0 < framing < 0.1 * plan["round_payload_bytes"]
-            assert wire == pytest.approx(ROUNDS * plan[f"round_wire_bytes_{direction}"], rel=0.1)
+            assert wire == pytest.approx(count * plan[f"round_wire_bytes_{direction}"], rel=0.1)
 
 
 def _bytes_between(last: dict[str, Any], first: dict[str, Any], direction: str) -> int:

@@ -121,7 +121,7 @@ def test_compose_load_test_reports_a_missing_engine(tmp_path: Path) -> None:
                      SCRIPTS_VARIABLE: ""},
     )  # fmt: skip
     assert result.returncode == 1
-    assert result.stderr.startswith("no load test of containers here: no container engine with Compose is running")
+    assert result.stderr.startswith("cannot run the container load test: no container engine with Compose is running")
     assert not list(tmp_path.iterdir())
 
 
