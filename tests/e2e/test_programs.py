@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -41,7 +42,7 @@ def start(processes: Processes, arguments: list[str], directory: Path, address: 
     directory.mkdir()
     environment = offline_environment(directory)
     if address is None:
-        return processes.python(*arguments, cwd=directory, **environment)
+        return processes.shell(shlex.join(arguments), cwd=directory, **environment)
     worker = "join", address, "--connect-timeout", f"{WAIT_S}s"
     return processes.loscar(*worker, "--", *arguments, cwd=directory, **environment)
 

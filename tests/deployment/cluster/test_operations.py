@@ -42,7 +42,9 @@ class Installation:
         self.edit("overlays/cpu/kustomization.yaml", "LOSCAR_THREADS=2", "LOSCAR_THREADS=1")
         for role in ("server", "worker"):
             image = os.environ.get(f"LOSCAR_{role.upper()}_IMAGE") or f"loscar-{role}"
-            self.edit("overlays/cpu/kustomization.yaml", rf"newName: loscar-{role}\n.*", f"newName: {image}")
+            # Kustomize repeats a tag that is part of newName if the name itself stays the same.
+            fields = re.sub(r":([\w.-]+)$", r'\n    newTag: "\1"', f"newName: {image}")
+            self.edit("overlays/cpu/kustomization.yaml", rf"newName: loscar-{role}\n.*", fields)
         self.set_workers(2)
         self.set_options(ROUNDS="1000000", SYNC_INTERVAL="1s", WORKER_ARGS="--step-time 100ms")
 
