@@ -180,7 +180,7 @@ def main() -> int:
     arguments = parser.parse_args()
     arguments.output.mkdir(parents=True, exist_ok=True)
     for name in _charts.CHARTS:
-        if arguments.only in (None, name) and (_bench.RESULTS / f"{name}.json").exists():
+        if arguments.only in (None, name):
             print(_charts.draw(name, figures.load(name), arguments.output / f"{name}.png"))
     for name, draw in PLOTS.items():
         needs_run = name in ("timeline", "losses")
