@@ -22,12 +22,11 @@ from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
 from loscar_proto.rpc.errors import TLS_HINT, UNTRUSTED_HINT
 
-EXTRA_HINTS = [
-    "give an address of this machine, or 0.0.0.0 for all interfaces",
-    "no join URL was given",
-    TLS_HINT,
-    UNTRUSTED_HINT,
-]
+EXTRA_HINTS = ["give an address of this machine, or 0.0.0.0 for all interfaces", TLS_HINT, UNTRUSTED_HINT]
+LOOPBACK_HINT = (
+    "no join URL was given, and {} is this machine: check that the server runs here. If it runs on another machine, "
+    "pass its join URL, which `loscar launch` prints there, or set LOSCAR_JOIN"
+)
 RunCheck = Callable[..., dict[str, Any]]
 
 
@@ -48,7 +47,8 @@ def run_check(capsys: pytest.CaptureFixture[str]) -> RunCheck:
             assert entry["state"] in ("ok", "warning", "failed")
         if finding["state"] == "failed":
             hints = [e.hint for e in all_errors() if e.exit_code == finding["exit_code"]] + EXTRA_HINTS
-            assert any(f"; {hint}" in finding["text"] for hint in hints), f"no hint: {finding}"
+            hints += map(LOOPBACK_HINT.format, arguments[:1])
+            assert any(finding["text"].endswith("; " + hint) for hint in hints), f"no hint: {finding}"
         return finding
 
     return run
