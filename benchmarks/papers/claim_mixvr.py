@@ -21,6 +21,7 @@ from __future__ import annotations
 import argparse
 import statistics
 import sys
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -180,20 +181,16 @@ def main() -> int:
     runs: list[dict[str, Any]] = []
     for name, population in (("synthetic", synthetic()), ("a9a", a9a(arguments))):
         min_loss = Convex(*population, 0).min_loss()
-        for workers in arguments.workers:
-            for rounds in arguments.rounds:
-                for method in METHODS:
-                    grid_losses = {g: excess(method, population, min_loss, workers, rounds, g, seeds[0]) for g in GRID}
-                    rate = min(grid_losses, key=lambda g: grid_losses[g])
-                    other_seeds = [
-                        excess(method, population, min_loss, workers, rounds, rate, seed) for seed in seeds[1:]
-                    ]
-                    runs.append({"data": name, "workers": workers, "rounds": rounds, "method": method, "lr": rate})
-                    runs[-1] |= {
-                        "excess": [grid_losses[rate], *other_seeds],
-                        "tried": {str(g): e for g, e in grid_losses.items()},
-                    }
-                    print(runs[-1], file=sys.stderr, flush=True)
+        for workers, rounds, method in product(arguments.workers, arguments.rounds, METHODS):
+            grid_losses = {g: excess(method, population, min_loss, workers, rounds, g, seeds[0]) for g in GRID}
+            rate = min(grid_losses, key=lambda g: grid_losses[g])
+            other_seeds = [excess(method, population, min_loss, workers, rounds, rate, seed) for seed in seeds[1:]]
+            runs.append({"data": name, "workers": workers, "rounds": rounds, "method": method, "lr": rate})
+            runs[-1] |= {
+                "excess": [grid_losses[rate], *other_seeds],
+                "tried": {str(g): e for g, e in grid_losses.items()},
+            }
+            print(runs[-1], file=sys.stderr, flush=True)
     return report(arguments, runs)
 
 
@@ -204,15 +201,13 @@ def report(arguments: argparse.Namespace, runs: list[dict[str, Any]]) -> int:
         return [1e3 * e for e in selected["excess"]]
 
     rows, ratios = [], []
-    for data in ("synthetic", "a9a"):
-        for workers in arguments.workers:
-            for rounds in arguments.rounds:
-                selected = [excess_losses(data, workers, rounds, method) for method in METHODS]
-                ours, last, mean = map(statistics.fmean, selected[:3])
-                if rounds >= workers:
-                    ratios.append(last / ours)
-                cells = [_bench.spread(values, 1) for values in selected]
-                rows.append((data, workers, rounds, *cells, f"{last / ours:.2f}", f"{min(last, mean) / ours:.2f}"))
+    for data, workers, rounds in product(("synthetic", "a9a"), arguments.workers, arguments.rounds):
+        selected = [excess_losses(data, workers, rounds, method) for method in METHODS]
+        ours, last, mean = map(statistics.fmean, selected[:3])
+        if rounds >= workers:
+            ratios.append(last / ours)
+        cells = [_bench.spread(values, 1) for values in selected]
+        rows.append((data, workers, rounds, *cells, f"{last / ours:.2f}", f"{min(last, mean) / ours:.2f}"))
     headings = ("data", "M", "R", *METHODS, "local-sgd / mixvr", "better one / mixvr")
     targets = [_bench.Target("ratio", min(ratios), "at least", TARGET)] if ratios else []
     return _bench.finish("claim_mixvr", arguments, {"runs": runs}, headings, rows, targets)
