@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 
 @contextlib.asynccontextmanager
 async def cutting_relay(
-    port: int, *, up: float = math.inf, down: float = math.inf, stalls: bool = False
+    port: int, *, up: float = math.inf, down: float = math.inf, stalls: bool = False, max_cuts: float = math.inf
 ) -> AsyncIterator[str]:
     """Forward connections to a local port, and yield the relay's address.
 
@@ -19,6 +19,7 @@ async def cutting_relay(
         up: Number of bytes to the server after which a connection is cut.
         down: Number of bytes to the client after which a connection is cut.
         stalls: Whether the connection stays open at the limit and discards all further bytes of that direction.
+        max_cuts: Number of connections after which the limits no longer apply.
     """
     handlers: set[asyncio.Task[object] | None] = set()
 
@@ -32,11 +33,12 @@ async def cutting_relay(
 
     async def serve(client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         handlers.add(asyncio.current_task())
+        is_limited = len(handlers) <= max_cuts
         with contextlib.closing(client_writer), contextlib.suppress(ConnectionError, asyncio.CancelledError):
             server_reader, server_writer = await asyncio.open_connection("127.0.0.1", port)
             tasks = [
-                asyncio.create_task(forward(client_reader, server_writer, up)),
-                asyncio.create_task(forward(server_reader, client_writer, down)),
+                asyncio.create_task(forward(client_reader, server_writer, up if is_limited else math.inf)),
+                asyncio.create_task(forward(server_reader, client_writer, down if is_limited else math.inf)),
             ]
             try:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -173,6 +173,21 @@ def test_fetch_returns_one_round_although_rounds_pass_between_its_streams(
     assert caplog.text.count(DOWNLOAD_ADVICE) == 1
 
 
+def test_fetch_retries_a_stream_that_is_cut_before_its_first_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_client, "RESUME_INTERVAL_S", 0.0)
+
+    async def main() -> None:
+        async with serve(rounds=1, min_workers=1) as (service, port):
+            await run_worker(f"127.0.0.1:{port}", 0)
+            relay = cutting_relay(port, down=1000, max_cuts=2)
+            async with relay as address, AdminClient(address, ClientSecurity()) as client:
+                model = await client.fetch_model()
+            assert service.machine.replica is not None
+            np.testing.assert_array_equal(model.vector, service.machine.replica.vector)
+
+    asyncio.run(main())
+
+
 def test_fetch_starts_over_if_the_server_has_lost_its_copy_and_releases_the_copy() -> None:
     async def main() -> None:
         async with serve(rounds=1, min_workers=1) as (service, port):

@@ -39,7 +39,7 @@ CHUNK_TIMEOUT_FACTOR = 4.0
 """On a slow line, that time is this multiple of the longest wait for a chunk so far, because the chunks grow."""
 
 RESUME_TIMEOUT_S = 30.0
-"""Time without progress after which a download that has begun fails."""
+"""Time without progress after which a download fails."""
 
 RESUME_INTERVAL_S = 1.0
 """Time between two attempts to continue a download, unless the last one made progress."""
@@ -138,7 +138,7 @@ class AdminClient:
         """Download the global model of one round. If the stream is cut, continue it in another call.
 
         Raises:
-            ConnectError: If the download cannot begin, or makes no progress for `RESUME_TIMEOUT_S`.
+            ConnectError: If the download makes no progress for `RESUME_TIMEOUT_S`.
             MalformedMessageError: If the server ends the call before the last value.
         """
         download = _ModelDownload()
@@ -151,7 +151,7 @@ class AdminClient:
                 await self._continue_download(download)
             except (ConnectError, ModelUnavailableError, RejectedError) as error:
                 release_calls(error)
-                if download.model is None:
+                if download.model is None and not isinstance(error, ConnectError):
                     raise
                 await self.close()  # The connection may be dead.
                 now = time.monotonic()
