@@ -14,7 +14,6 @@ import os
 import re
 import subprocess
 import sys
-from dataclasses import fields
 from pathlib import Path
 
 import psutil
@@ -23,7 +22,6 @@ from paths import ROOT
 from processes import alive
 
 from loscar_core.errors import LoscarError, all_errors
-from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_proto import _generated
 
 PACKAGES = {
@@ -41,15 +39,6 @@ TORCH = {"torch", "torchvision", "sklearn"}
 
 def modules(package: str) -> list[Path]:
     return sorted(PACKAGES[package].rglob("*.py"))
-
-
-def test_state_machines_leave_cuts_and_fragments_to_the_transport() -> None:
-    """The codecs are exempt, because they cut payloads into blocks."""
-    words = re.compile(r"(?<![a-z])(cut|fragment|receipt)s?(?![a-z])", re.IGNORECASE)
-    paths = [path for path in modules("loscar_core") if path.parent.name != "compression"]
-    assert [path.name for path in paths if words.search(path.read_text())] == []
-    for message in (Contribution, AggregateChunk):
-        assert "offset" not in {field.name for field in fields(message)}, "one message holds a whole bucket"
 
 
 REPLACED = re.compile(

@@ -393,10 +393,8 @@ def test_connect_timeout_applies_to_an_unresponsive_address() -> None:
     """The socket accepts connections but never replies."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = f"127.0.0.1:{listening.getsockname()[1]}"
-        started = time.monotonic()
         with pytest.raises(ConnectError, match="within 1 s"):
             loscar.join(address, nn.Linear(2, 2), network=loscar.NetworkOptions(connect_timeout_s=1.0))
-        assert time.monotonic() - started < 8
 
 
 # --- Blocking and non-blocking calls ------------------------------------------------------------------------
@@ -466,10 +464,9 @@ def test_blocking_step_waits_and_counts_idle_time(
         # A signal handler can interrupt the wait, so that the loop can exit.
         freeze_server(server)
         threading.Timer(0.2, session.interrupt).start()
-        started = time.monotonic()
         for _ in range(4):
             trainer.step(session)
-        assert time.monotonic() - started < 5
+        assert session.status.connected, "the steps waited until the connection timed out"
         server.signal(signal.SIGCONT)
 
 

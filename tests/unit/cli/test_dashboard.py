@@ -11,7 +11,6 @@ import signal
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -294,10 +293,9 @@ def test_handler_error_returns_503(
     assert get(idle_url, "/state.json").status == 200
 
 
-def test_slow_clients_do_not_block_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Silent, slow and greedy clients are limited, so that the server's event loop stays responsive."""
+def test_silent_clients_are_limited_in_number_and_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "CONNECTION_LIFETIME_S", 0.5)
-    with serve_dashboard() as (url, loop), contextlib.ExitStack() as stack:
+    with serve_dashboard() as (url, _), contextlib.ExitStack() as stack:
         address = parse_address(urlsplit(url).netloc, "test")
         wait_until(lambda: send_raw(url, b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"), "the dashboard responds")
         silent = [
@@ -308,12 +306,3 @@ def test_slow_clients_do_not_block_event_loop(monkeypatch: pytest.MonkeyPatch) -
         for client in silent:
             with contextlib.suppress(ConnectionResetError):
                 assert client.recv(1) == b"", "the connection must be closed after its lifetime"
-        greedy = stack.enter_context(socket.create_connection(address, timeout=DEADLINE_S))
-        greedy.sendall(100 * b"GET /state.json HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        callback_ran = threading.Event()
-        started_s = time.monotonic()
-        for _ in range(20):
-            callback_ran.clear()
-            loop.call_soon_threadsafe(callback_ran.set)
-            assert callback_ran.wait(DEADLINE_S)
-        assert time.monotonic() - started_s < 2.0

@@ -1,7 +1,6 @@
 """Tests of the link emulator on real sockets: accuracy, ordering, limits and shutdown.
 
-The timing assertions cover only what the emulator guarantees. To tolerate a busy machine, many of them use minima or
-medians, or subtract a baseline that is measured without the emulator.
+Tests of delays and rates use a virtual clock, so their results do not depend on the machine's load.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import gc
 import os
 import random
 import signal
@@ -18,7 +16,6 @@ import statistics
 import struct
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
@@ -29,6 +26,7 @@ from controlled_link import ControlledLink
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from processes import free_port
+from virtual_time import run_in_virtual_time
 
 from loscar_core.errors import PortInUseError
 from loscar_netem.link_model import OneWayLinkModel
@@ -43,17 +41,17 @@ LOOPS: dict[str, Loop] = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.ne
 
 
 def run(main: Coroutine[Any, Any, T], loop: Loop = asyncio.new_event_loop) -> T:
-    gc.disable()  # A collection in a process that has imported PyTorch takes longer than the emulated delays.
-    try:
-        with asyncio.Runner(loop_factory=loop) as runner:
-            return runner.run(asyncio.wait_for(main, 20))
-    finally:
-        gc.enable()
+    with asyncio.Runner(loop_factory=loop) as runner:
+        return runner.run(asyncio.wait_for(main, 20))
 
 
 @pytest.fixture(params=["uvloop", pytest.param("asyncio", marks=pytest.mark.slow)])
 def loop(request: pytest.FixtureRequest) -> Loop:
     return LOOPS[request.param]
+
+
+def loop_time() -> float:
+    return asyncio.get_running_loop().time()
 
 
 async def until(condition: Callable[[], object], timeout_s: float = 5.0) -> None:
@@ -177,14 +175,13 @@ async def delays_s(port: int, pings: int) -> tuple[float, float, float]:
         up_s: list[float] = []
         down_s: list[float] = []
         for number in range(pings + 3):
-            sent_s = time.monotonic()
+            sent_s = loop_time()
             writer.write(struct.pack("d", sent_s))
             (replied_s,) = struct.unpack("d", await reader.readexactly(8))
             if number >= 3:  # The first pings also include the handshake.
                 up_s.append(replied_s - sent_s)
-                down_s.append(time.monotonic() - replied_s)
+                down_s.append(loop_time() - replied_s)
         both_s = [up + down for up, down in zip(up_s, down_s, strict=True)]
-        # Use the minimum, because a busy machine can only make a ping slower.
         return min(up_s), min(down_s), min(both_s)
     finally:
         await close_writer(writer)
@@ -194,25 +191,23 @@ async def reply_with_time(reader: asyncio.StreamReader, writer: asyncio.StreamWr
     with contextlib.suppress(asyncio.IncompleteReadError):
         while True:
             await reader.readexactly(8)
-            writer.write(struct.pack("d", time.monotonic()))
+            writer.write(struct.pack("d", loop_time()))
 
 
 @pytest.mark.parametrize(
     "text",
     ["rtt=40ms", "delay-up=5ms,delay-down=60ms", "rtt=30ms,rate=10mbit", "rtt=3ms"],
 )
-def test_measured_delays_match_spec(text: str, loop: Loop) -> None:
+def test_measured_delays_match_spec(text: str) -> None:
     spec = LinkSpec.parse(text)
 
     async def main() -> None:
         async with serving(reply_with_time) as port, ControlledLink("127.0.0.1", port, spec) as proxy:
-            bare = await delays_s(port, 15)
             emulated = await delays_s(proxy.address[1], 15)
         expected = (spec.up.delay_s, spec.down.delay_s, spec.rtt_s)
-        for bare_s, emulated_s, expected_s in zip(bare, emulated, expected, strict=True):
-            assert abs(emulated_s - bare_s - expected_s) <= max(0.002, 0.05 * expected_s)
+        assert emulated == pytest.approx(expected, abs=0.002)
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
 async def send_zeros(writer: asyncio.StreamWriter, total_bytes: int) -> None:
@@ -224,18 +219,18 @@ async def send_zeros(writer: asyncio.StreamWriter, total_bytes: int) -> None:
 
 
 async def measure_rate(reader: asyncio.StreamReader) -> float:
-    """Return the median bytes per second over sliding windows, which ignores a pause of this process."""
+    """Return the median bytes per second over sliding windows."""
     arrivals = []
     received = 0
     while data := await reader.read(1 << 16):
         received += len(data)
-        arrivals.append((time.monotonic(), received))
+        arrivals.append((loop_time(), received))
     windows = zip(arrivals, arrivals[len(arrivals) // 8 :], strict=False)
     return statistics.median((last - first) / (last_s - first_s) for (first_s, first), (last_s, last) in windows)
 
 
 @pytest.mark.parametrize("text", ["rtt=20ms,up=8mbit,down=40mbit", "jitter=10ms,rtt=40ms,up=64mbit,down=3mbit"])
-def test_rates_are_limited_in_both_directions_at_once(text: str, loop: Loop) -> None:
+def test_rates_are_limited_in_both_directions_at_once(text: str) -> None:
     spec = LinkSpec.parse(text)
     up_rate, down_rate = spec.up.rate_bytes_per_s, spec.down.rate_bytes_per_s
     assert up_rate is not None
@@ -257,10 +252,10 @@ def test_rates_are_limited_in_both_directions_at_once(text: str, loop: Loop) -> 
             assert proxy.down.forwarded_bytes == int(2 * down_rate) >> 15 << 15
             await close_writer(writer)
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
-def test_concurrent_connections_share_the_rate_and_keep_their_bytes_apart(loop: Loop) -> None:
+def test_concurrent_connections_share_the_rate_and_keep_their_bytes_apart() -> None:
     async def main() -> None:
         async with link_to(echo, "up=8mbit") as proxy:
 
@@ -271,13 +266,13 @@ def test_concurrent_connections_share_the_rate_and_keep_their_bytes_apart(loop: 
                 assert await reader.readexactly(len(message)) == message
                 await close_writer(writer)
 
-            started_s = time.monotonic()
+            started_s = loop_time()
             await asyncio.gather(*(talk(number) for number in range(60)))
-            assert proxy.up.forwarded_bytes / (time.monotonic() - started_s) == pytest.approx(1_000_000, rel=0.1)
+            assert proxy.up.forwarded_bytes / (loop_time() - started_s) == pytest.approx(1_000_000, rel=0.1)
             assert proxy.connections_total == 60
             assert proxy.up.forwarded_bytes == proxy.down.forwarded_bytes == 60 * 32_000
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
 def test_proxy_survives_accept_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -301,7 +296,7 @@ def test_proxy_survives_accept_error(monkeypatch: pytest.MonkeyPatch) -> None:
     assert failed_accepts
 
 
-def test_handshake_costs_one_round_trip(loop: Loop) -> None:
+def test_handshake_costs_one_round_trip() -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"hello")
         writer.write(await reader.readexactly(1))
@@ -310,20 +305,19 @@ def test_handshake_costs_one_round_trip(loop: Loop) -> None:
         took_s = []
         async with link_to(greet, "rtt=60ms") as proxy:
             for _ in range(5):
-                started_s = time.monotonic()
+                started_s = loop_time()
                 reader, writer = await connect(proxy.address[1])
                 writer.write(b"x")
                 await reader.readexactly(5)
-                first_s = time.monotonic() - started_s
+                first_s = loop_time() - started_s
                 await reader.readexactly(1)
-                took_s.append((first_s, time.monotonic() - started_s))
+                took_s.append((first_s, loop_time() - started_s))
                 await close_writer(writer)
-        # Opening takes one round trip. The client's packet and the reply then take half a round trip each. A busy
-        # machine can only make this slower.
+        # Opening takes one round trip. The client's packet and the reply then take half a round trip each.
         for times in zip(*took_s, strict=True):
             assert min(times) == pytest.approx(0.120, abs=0.012)
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
 # --- order and integrity --------------------------------------------------------------------------
@@ -363,13 +357,13 @@ def test_streams_arrive_intact_and_in_order(sizes: list[int], text: str, name: s
 # --- outages, resets and refused connections ------------------------------------------------------
 
 
-def test_outage_holds_data_until_it_ends(loop: Loop) -> None:
+def test_outage_holds_data_until_it_ends() -> None:
     async def main() -> None:
         async with link_to(reply_with_time, "rtt=10ms,outage=200ms@100ms") as proxy:
             reader, writer = await connect(proxy.address[1])
             writer.write(bytes(8))
             await reader.readexactly(8)
-            start_s = time.monotonic()
+            start_s = loop_time()
             proxy.restart_clock()
             await asyncio.sleep(0.12)
             forwarded = proxy.up.forwarded_bytes
@@ -380,28 +374,28 @@ def test_outage_holds_data_until_it_ends(loop: Loop) -> None:
             assert arrived_s - start_s == pytest.approx(0.305, abs=0.015)
             await close_writer(writer)
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
-def test_cut_affects_only_one_direction(direction: str, loop: Loop) -> None:
+def test_cut_affects_only_one_direction(direction: str) -> None:
     async def main() -> None:
         async with link_to(echo, "none") as link:
             reader, writer = await asyncio.open_connection(*link.address)
             writer.write(b"a")
             assert await reader.readexactly(1) == b"a"
             passed = (link.up.forwarded_bytes, link.down.forwarded_bytes)
-            cut_at = time.monotonic()
+            cut_at = loop_time()
             link.start_outage(0.2, up=direction == "up", down=direction == "down")
             writer.write(b"b")
             if direction == "down":
                 await until(lambda: link.up.forwarded_bytes == passed[0] + 1)
-                assert time.monotonic() - cut_at < 0.19
+                assert loop_time() - cut_at < 0.002
             assert await reader.readexactly(1) == b"b"
-            assert 0.19 <= time.monotonic() - cut_at < 0.6
+            assert loop_time() - cut_at == pytest.approx(0.2, abs=0.002)
             await close_writer(writer)
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
 def test_reset_closes_all_connections_and_allows_new_ones(loop: Loop) -> None:
@@ -457,7 +451,7 @@ def test_connections_reset_during_setup_are_removed(loop: Loop) -> None:
 
 
 @pytest.mark.parametrize("by_client", [True, False])
-def test_peer_reset_reaches_other_end_after_delay(by_client: bool, loop: Loop) -> None:
+def test_peer_reset_reaches_other_end_after_delay(by_client: bool) -> None:
     seen_s: list[float] = []
 
     def abort(writer: asyncio.StreamWriter) -> None:
@@ -471,9 +465,9 @@ def test_peer_reset_reaches_other_end_after_delay(by_client: bool, loop: Loop) -
         if by_client:
             with pytest.raises(ConnectionResetError):
                 await reader.read()
-            seen_s.append(time.monotonic())
+            seen_s.append(loop_time())
         else:
-            seen_s.append(time.monotonic())
+            seen_s.append(loop_time())
             abort(writer)
 
     async def main() -> None:
@@ -484,32 +478,32 @@ def test_peer_reset_reaches_other_end_after_delay(by_client: bool, loop: Loop) -
             writer.write(b"y")
             if by_client:
                 await asyncio.sleep(0.01)
-                at_s = time.monotonic()
+                at_s = loop_time()
                 abort(writer)
                 await until(lambda: seen_s)
                 delay_s = seen_s[0] - at_s
             else:
                 with pytest.raises(ConnectionResetError):
                     await reader.read()
-                delay_s = time.monotonic() - seen_s[0]
+                delay_s = loop_time() - seen_s[0]
             assert delay_s == pytest.approx(0.030, abs=0.012)
             await close_writer(writer)
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
-def test_refused_connection_reaches_client_after_round_trip(loop: Loop) -> None:
+def test_refused_connection_reaches_client_after_round_trip() -> None:
     async def main() -> None:
         async with ControlledLink("127.0.0.1", free_port(), LinkSpec.parse("rtt=40ms")) as proxy:
-            started_s = time.monotonic()
+            started_s = loop_time()
             reader, writer = await connect(proxy.address[1])
             with pytest.raises(ConnectionResetError):
                 await reader.read()
-            assert time.monotonic() - started_s == pytest.approx(0.040, abs=0.012)
+            assert loop_time() - started_s == pytest.approx(0.040, abs=0.012)
             assert proxy.connections == 0
             await close_writer(writer)
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
 def test_connection_closed_during_handshake_is_removed(loop: Loop) -> None:
@@ -631,7 +625,7 @@ def test_port_in_use_raises_specific_error() -> None:
     run(main())
 
 
-def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
+def test_link_farm_gives_each_worker_its_own_link() -> None:
     specs = [LinkSpec.parse(f"rtt={ms}ms") for ms in (10, 40, 80)]
 
     async def main() -> None:
@@ -650,7 +644,7 @@ def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
             with pytest.raises(RuntimeError):
                 await farm.links[0].start()
 
-    run(main(), loop)
+    run_in_virtual_time(main())
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

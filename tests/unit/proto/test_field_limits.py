@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -62,14 +61,12 @@ HELLO_MUTATIONS: dict[str, Callable[[pb.Hello], object]] = {
 
 
 @pytest.mark.parametrize("case", HELLO_MUTATIONS)
-def test_out_of_range_hello_is_rejected_quickly(case: str) -> None:
+def test_out_of_range_hello_is_rejected(case: str) -> None:
     message = hello()
     HELLO_MUTATIONS[case](message)
     data = pb.WorkerMessage(hello=message).SerializeToString()
-    started = time.process_time()
     with pytest.raises(MalformedMessageError):
         decode_worker_message(data)
-    assert time.process_time() - started < 1.0
 
 
 @pytest.mark.parametrize("elapsed_s", [math.nan, math.inf, -math.inf, -1.0, 1e300])

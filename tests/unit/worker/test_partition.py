@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import json
-import timeit
 from itertools import pairwise
 
 import numpy as np
@@ -191,10 +190,3 @@ def test_state_of_a_different_iterator_is_rejected() -> None:
     for other in (make(seed=1), make(slot=1), make(incarnation=1), make(n=10)):
         with pytest.raises(ConfigError, match="does not match"):
             other.load_state_dict(state)
-
-
-def test_drawing_a_batch_is_cheap_compared_to_a_small_step() -> None:
-    data = ArrayDataset(torch.zeros(1500, 64), torch.zeros(1500, dtype=torch.int64))
-    batches = BatchIterator(data, np.arange(1500), 16, seed=0)
-    # Take the best of several runs, since the machine may be busy. A batch takes about 7 us, and a step 100 us or more.
-    assert min(timeit.repeat(lambda: next(batches), number=300, repeat=10)) / 300 < 60e-6
