@@ -283,6 +283,9 @@ class MicroBatchScheduler:
             while start < gap_stop:
                 stop = min(gap_stop, _next_boundary(start, cells_per_step))
                 chosen = _choose(candidates, start, stop, horizon_s)
+                if chosen is None and start == requester.report.position:
+                    # Its loop waits at these ticks, so its queue of later ones would never get shorter.
+                    chosen = next(candidate for candidate in candidates if candidate.worker is requester)
                 if chosen is not None:
                     self._grant(chosen, start, stop)
                 elif start >= requester.report.position:
@@ -322,6 +325,7 @@ class MicroBatchScheduler:
         remaining = subtract_ranges(
             [(max(self.ledger.position, worker.report.position), self.loop_end)], self.ledger.done
         )
+        remaining += subtract_ranges(worker.held, [(self.loop_end, MAX_TICK)])
         return worker.has_trained or bool(remaining) or not self.loop_end
 
 

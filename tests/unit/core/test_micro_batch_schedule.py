@@ -229,3 +229,19 @@ def test_invalid_reports_are_rejected() -> None:
         MicroBatchReport(0)
     with pytest.raises(MalformedMessageError, match="durations"):
         MicroBatchReport(1, skip_s=float("nan"))
+
+
+def test_loop_that_waits_at_a_released_micro_batch_gets_it_although_its_queue_is_full() -> None:
+    scheduler = MicroBatchScheduler(heartbeat_s=2.0)
+    later = ((10 * TICKS_PER_STEP, 20 * TICKS_PER_STEP),)
+    scheduler.record(b"a", "a", MicroBatchReport(per_step=1, held=later, compute_s=1.0, lookahead_s=2.0), now=0.0)
+    assert scheduler.assign(b"a", now=0.0).held == ((0, TICKS_PER_STEP), *later)
+
+
+def test_run_waits_for_the_first_micro_batches_of_a_slow_worker() -> None:
+    scheduler = MicroBatchScheduler(heartbeat_s=2.0)
+    scheduler.record(b"slow", "slow", MicroBatchReport(per_step=1, compute_s=9.0, lookahead_s=2.0), now=0.0)
+    assert scheduler.assign(b"slow", now=0.0).held == ((0, TICKS_PER_STEP),)
+    ended = MicroBatchReport(per_step=1, position=2 * TICKS_PER_STEP, trained=((TICKS_PER_STEP, 2 * TICKS_PER_STEP),))
+    scheduler.record(b"fast", "fast", ended, now=1.0)
+    assert scheduler.has_work_left(scheduler.workers[b"slow"])
