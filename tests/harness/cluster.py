@@ -21,6 +21,7 @@ import numpy as np
 from invariants import InvariantChecker
 from oracle import ObservedContribution, Oracle
 from sim_worker import SimWorker, Stream, Vector
+from split_loop import SplitLoop
 
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
@@ -118,6 +119,8 @@ class Cluster(InvariantChecker):
         )
         steps = np.random.default_rng([self.seed, len(self.workers) + 1])
         worker = SimWorker(model, view, engine, steps, lambda: self.now, self._record_contribution)
+        if self.config.steps is not None:
+            worker.loop = SplitLoop(self.config.steps)
         self.workers.append(worker)
         return worker
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 from cluster import Cluster, SimWorker
+from split_loop import PER_STEP
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import RejectedError, RoundMismatchError, SupersededError
@@ -35,6 +36,7 @@ class RandomSchedule:
     Attributes:
         workers: Possible numbers of workers.
         rounds: Number of rounds before the final round.
+        script_steps: Split the work of a script with this many steps, which ends the run in place of `rounds`.
         cut: Probability that a stream breaks, at most `cuts` times.
         kill: Probability that the server dies, at most `kills` times.
         crash: Probability that a worker crashes and is replaced, at most `crashes` times.
@@ -61,6 +63,7 @@ class RandomSchedule:
 
     workers: tuple[int, ...] = (2, 3, 4, 5)
     rounds: int = 12
+    script_steps: int | None = None
     cut: float = 0.0
     kill: float = 0.0
     crash: float = 0.0
@@ -124,7 +127,8 @@ class _Schedule:
         n = pick(chaos.workers)
         config = RunConfig(
             seed=seed,
-            rounds=None if chaos.worker_requests_stop else chaos.rounds,
+            rounds=None if chaos.worker_requests_stop or chaos.script_steps else chaos.rounds,
+            steps=chaos.script_steps,
             density=pick(chaos.density),
             selection=pick(chaos.selections),
             wire_dtype=chaos.wire_dtype,
@@ -187,10 +191,25 @@ class _Schedule:
             raise AssertionError(f"no end\n{cluster.describe()}")
         cluster.check_end()
         cluster.faults += self.cuts + self.kills + self.crashes
+        if chaos.script_steps:
+            self._check_micro_batches(chaos.script_steps * PER_STEP)
         if chaos.attackers:
             worst = max(float(np.abs(w.live).max()) for w in cluster.workers if not w.malicious)
             assert worst < 1e4, f"a model was corrupted: {worst}"
         return cluster
+
+    def _check_micro_batches(self, total: int) -> None:
+        """Compare the server's account of the micro-batches with what the loops have really trained."""
+        trained = [number for worker in self.cluster.workers if worker.loop for number in worker.loop.trained]
+        num_missing = total - len(set(trained))
+        counts = self.cluster.machine.micro_batches.counts
+        assert counts.never_trained >= num_missing, f"{counts} hides some of {num_missing} untrained micro-batches"
+        if not self.kills:  # A new server only estimates `trained`, from the counts that the workers last heard.
+            assert counts.trained + counts.never_trained == total, counts
+        if not self.crashes:  # A crashed worker may not have reported its last micro-batches.
+            assert counts.never_trained == num_missing, (counts, num_missing)
+        if not self.cluster.faults:
+            assert sorted(trained) == list(range(total)), counts
 
     # --- fault injection ------------------------------------------------------------------------------------
 
@@ -244,7 +263,7 @@ class _Schedule:
         if chaos.jumps:
             self._heartbeat_and_jump_clock()
         elif cluster.config.density is None and chance() < 0.03:
-            self._send_heartbeat(self.random.choice(cluster.workers))
+            self.random.choice(cluster.workers).send_heartbeat()
 
     def _restart_majority(self) -> None:
         """Restart a majority of the workers. The server survives, so no committed progress is lost."""
@@ -329,16 +348,13 @@ class _Schedule:
     def _heartbeat_and_jump_clock(self) -> None:
         cluster = self.cluster
         if self.random.random() < 0.03:
-            self._send_heartbeat(self.random.choice(cluster.workers))
+            self.random.choice(cluster.workers).send_heartbeat()
         if (
             self.random.random() < self.chaos.jumps
             and cluster.machine.phase is ServerPhase.RUNNING
             and self._can_recover()
         ):
             cluster.pass_time(self.random.choice([1.0, 20.0, 100.0]))
-
-    def _send_heartbeat(self, worker: SimWorker) -> None:
-        worker.send([worker.session.make_heartbeat(0, rtt_s=0.1 / worker.link)])
 
     def _request_stop(self) -> None:
         """Make a worker request the end of the run, even if it is disconnected."""

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
 from oracle import ObservedContribution
+from split_loop import SplitLoop
 from torch import nn
 
 from loscar._sync.model_sync import ModelSync
@@ -78,6 +79,7 @@ class SimWorker:
         joined_round: Round whose global model initialized this worker, or 0 for an initial or restored model.
         resumed: Whether the worker resumed from a checkpoint.
         posted: Callbacks queued for the I/O thread.
+        loop: The script's loop, if the run splits work.
         history: Updates that the worker has merged.
     """
 
@@ -102,6 +104,7 @@ class SimWorker:
         self.joined_round = 0
         self.posted: deque[Callable[[], None]] = deque()
         self.history: list[we.ModelUpdate] = []
+        self.loop: SplitLoop | None = None
         self._model = model
         self._view = view
         self._clock = clock
@@ -198,8 +201,19 @@ class SimWorker:
 
     def train(self) -> None:
         """Do the work that is due between two steps, then take a step if training may continue."""
-        if self.session.try_join() and self.session.advance_until_trainable():
+        if not (self.session.try_join() and self.session.advance_until_trainable()):
+            return
+        if self.loop is None or self.loop.advance_to_update():
             self.step()
+        elif self.loop.has_ended and not self.session.stats.draining:
+            self.session.start_drain(leave_when_drained=False)
+            self.session.stats.draining = True
+
+    def send_heartbeat(self) -> None:
+        heartbeat = self.session.make_heartbeat(0, rtt_s=0.1 / self.link)
+        if self.loop is not None and self.session.has_joined:
+            heartbeat = replace(heartbeat, micro_batches=self.loop.make_report())
+        self.send([heartbeat])
 
     def step(self) -> None:
         assert not self.session.in_final_round, "this step would be lost"
@@ -244,6 +258,8 @@ class SimWorker:
                 case we.InitializeModel():
                     self.progress[:] = 0
                     self.joined_round = self.engine.replica.position.round
+                case we.HeartbeatAcked(micro_batches=assignment) if assignment and self.loop:
+                    self.loop.cursor.on_assignment(assignment)
                 case we.RoundOpened():
                     self.last_server = None if self.stream is None else self.stream.server
 

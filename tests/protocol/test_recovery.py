@@ -15,6 +15,7 @@ from loscar_core.selection.selectors import SelectionKind
 
 DEATHS = {
     "default settings": replace(DEFAULTS, kill=0.001, crash=0.0005, saves=0.003),
+    "split work": replace(DEFAULTS, script_steps=60, kill=0.002, saves=0.002),
     "kills": RandomSchedule(cut=0.004, kill=0.0012, kills=6),
     "kills after rounds that few have heard of": MINORITY_COMMITS,
     "kills and crashes": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, kills=4),

@@ -16,6 +16,8 @@ from loscar_core.server.config import ServerLimits
 
 SCHEDULES = {
     "default settings": DEFAULTS,
+    "split work": replace(DEFAULTS, script_steps=60, cut=0.0, joiners=1),
+    "split work with cuts and crashes": replace(DEFAULTS, script_steps=60, crash=0.001, joiners=1),
     "quiet": RandomSchedule(),
     "cuts": RandomSchedule(cut=0.006),
     "crashes": RandomSchedule(cut=0.003, crash=0.003),

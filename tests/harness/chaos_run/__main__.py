@@ -14,7 +14,7 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.config import RunConfig
 
-SETTINGS = ("density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps")
+SETTINGS = ("density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps", "split_work")
 """Fields of `RunConfig` that the command line can set. The others keep their defaults."""
 
 

@@ -114,6 +114,7 @@ class ChaosRun:
         self.injected: Counter[str] = Counter()
         self.failures: list[str] = []
         self.seconds = 0.0
+        self.final_status = RunStatus()
         self.config = replace(options.config, seed=options.seed)
         self.server = Process("server")
         self.workers = [Process(f"w{i}") for i in range(options.workers)]
@@ -146,6 +147,7 @@ class ChaosRun:
             self._ending = True
             await self._client.stop("the chaos is over")
             await self._wait_for_exit()
+            self.final_status = await self._client.status()
         finally:
             self._ending = True
             for process in (self.server, *self.workers):
@@ -193,6 +195,8 @@ class ChaosRun:
             "server_timeout": "2m",
             "folder": str(directory),
         }
+        if self.config.split_work:
+            return "chaos_run.script_worker", settings
         if slot in killable_workers(options) and slot % 2 == 0:  # This worker resumes from a checkpoint.
             settings |= {"checkpoint": str(directory / f"{process.name}.state"), "checkpoint_every": "1s"}
         return "chaos_run.worker", settings

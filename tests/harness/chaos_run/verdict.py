@@ -23,6 +23,9 @@ from loscar_proto.system.atomic_files import write_json
 ACCURACY_MARGIN = 0.01
 """Maximum drop in accuracy relative to a fault-free run of the same length."""
 
+MAX_REPETITION_FACTOR = 1.5
+"""Bound on how often a micro-batch is computed on average. Without splitting, it is the number of workers."""
+
 
 async def execute(options: ChaosOptions) -> dict[str, Any]:
     """Run and audit the chaos test, compare it with the baseline, and return the verdict."""
@@ -69,6 +72,8 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     run, result, accuracy = await attempt("disturbed", options, disturbed=True)
     left = run.leftovers()
     failures = run.failures + result.failures + [f"left behind: {text}" for text in left]
+    if options.config.split_work and not run.failures:
+        failures += _audit_micro_batches(run)
     verdict: dict[str, Any] = {
         "seed": options.seed,
         "workers": options.workers,
@@ -94,6 +99,20 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     verdict["failures"] = failures
     verdict["passed"] = not failures
     return verdict
+
+
+def _audit_micro_batches(run: ChaosRun) -> list[str]:
+    """Return failures if the workers did not split the work, or the server's account hides untrained micro-batches."""
+    computed = [int(line) for file in run.directory.glob("*.computed") for line in file.read_text().split()]
+    counts = run.final_status.micro_batches
+    # Workers compute a little beyond the end of the server's account, until they learn that the run is over.
+    missing = set(range(counts["trained"])) - set(computed)
+    failures = []
+    if len(missing) > counts["never_trained"]:
+        failures.append(f"no worker computed {len(missing)} micro-batches, but the server reports {counts}")
+    if len(computed) > MAX_REPETITION_FACTOR * len(set(computed)):
+        failures.append(f"the workers computed {len(set(computed))} micro-batches {len(computed)} times")
+    return failures
 
 
 def print_verdict(verdict: dict[str, Any]) -> None:

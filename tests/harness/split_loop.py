@@ -1,0 +1,56 @@
+"""A script's loop for in-memory runs that split work, with the production cursor."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from loscar_core.data.micro_batches import MicroBatchCursor, MicroBatchReport
+
+PER_STEP = 2
+COMPUTE_S = 0.3
+LOOKAHEAD_S = 2.0
+
+
+class SplitLoop:
+    """A loop of `total_steps` steps with `PER_STEP` micro-batches each.
+
+    Attributes:
+        trained: Numbers of the micro-batches that this loop's optimizer steps have trained.
+    """
+
+    def __init__(self, total_steps: int) -> None:
+        self.cursor = MicroBatchCursor()
+        self.trained: list[int] = []
+        self._total_steps = total_steps
+        self._next = 0
+        self._computed: list[int] = []
+
+    @property
+    def has_ended(self) -> bool:
+        return self._next == self._total_steps * PER_STEP
+
+    def advance_to_update(self) -> bool:
+        """Pass micro-batches until the optimizer takes a step. Return False if the loop must wait or has ended."""
+        while not self.has_ended:
+            step, index = divmod(self._next, PER_STEP)
+            is_own = self.cursor.is_own(step, index, PER_STEP)
+            if is_own is None:
+                break
+            self.cursor.begin(step, index, PER_STEP, is_own=is_own)
+            if is_own:
+                self._computed.append(self._next)
+            self._next += 1
+            if index == PER_STEP - 1 and self._computed:
+                self.cursor.on_update(applies=True)
+                self.trained += self._computed
+                self._computed = []
+                return True
+        return False
+
+    def make_report(self) -> MicroBatchReport:
+        return replace(
+            self.cursor.make_report(PER_STEP),
+            total_steps=self._total_steps,
+            compute_s=COMPUTE_S,
+            lookahead_s=0.0 if self.has_ended else LOOKAHEAD_S,
+        )
