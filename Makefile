@@ -55,6 +55,11 @@ SUITES = $(patsubst suite.%,%,$(filter suite.%,$(.VARIABLES)))
 needs.slow := $(VENV)/dev.stamp $(PROTO_VENV)/stamp
 suite.slow = $(PYTEST) -m "slow and not long" $(ARGS)
 
+# To repeat the selection of another commit, pass its hash as COMMIT.
+COMMIT ?= $(shell git rev-parse HEAD 2>/dev/null)
+needs.rotation := $(VENV)/dev.stamp
+suite.rotation = $(suite.slow) --rotation=$(COMMIT)
+
 needs.integrations := $(VENV)/dev.stamp
 suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py reported_losses.py saving.py ranks.py shared_outputs.py) $(ARGS)
 

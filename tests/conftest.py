@@ -6,6 +6,7 @@ import contextlib
 import faulthandler
 import gc
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -54,6 +55,26 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if sys.platform != "win32":
     for _ignored in (signal.SIGHUP, signal.SIGQUIT):
         signal.signal(_ignored, signal.SIG_DFL)
+
+
+ROTATION_FRACTION = 0.05
+"""Fraction of the slow tests that `--rotation` selects in addition to those marked `ci`."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    text = "run only the tests marked `ci`, and a share of the others that this text selects"
+    parser.addoption("--rotation", metavar="COMMIT", help=text)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    commit = config.getoption("--rotation")
+
+    def is_selected(item: pytest.Item) -> bool:
+        return bool(item.get_closest_marker("ci")) or random.Random(commit + item.nodeid).random() < ROTATION_FRACTION
+
+    if commit is not None:
+        config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+        items[:] = filter(is_selected, items)
 
 
 @pytest.fixture

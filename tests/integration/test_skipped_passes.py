@@ -28,6 +28,7 @@ from loscar_core.errors import ConfigError
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.ci,
     pytest.mark.timeout(150),
     pytest.mark.usefixtures("no_earlier_optimizers"),
     # torch.compile causes these warnings by itself.

@@ -2,6 +2,7 @@
 
 Optimizers, process groups and DistributedDataParallel import the compiler only to exclude code from compilation,
 which takes as long as importing torch itself. The stub here imports the real module when anything else is used.
+The environment variable REAL_DYNAMO disables the stub.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
 
 FINDER = Finder()
-sys.meta_path.insert(0, FINDER)
+if "REAL_DYNAMO" not in os.environ:
+    sys.meta_path.insert(0, FINDER)
 
 if "IMITATED_SYSTEM" in os.environ:
     importlib.import_module("imitated_system").imitate(os.environ["IMITATED_SYSTEM"])
