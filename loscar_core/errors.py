@@ -312,6 +312,14 @@ class ResourceError(LoscarError):
     hint = "check the free space, the permissions and the limits (ulimit -a) of this machine"
 
 
+class LimitMissedError(LoscarError):
+    """A stage of a load test was slower than `--limit`. The exit code is the one that k6 uses for a threshold."""
+
+    summary = "a load test missed its limit"
+    exit_code = 99
+    hint = "remove the bottleneck that the result names, or use fewer workers"
+
+
 class InterruptedRunError(LoscarError):
     """A signal ended the run before it could finish in an orderly way."""
 

@@ -243,6 +243,9 @@ class RunStatus:
         "from workers",
     )
     bytes_out: int = status_field(0, "Message bytes that this server process sent to workers.", "to workers")
+    cpu_s: float = status_field(0.0, "CPU seconds that this server process has used; 0 if unknown.")
+    cpu_wait_s: float = status_field(0.0, "Seconds for which its event loop has waited for a CPU core; 0 if unknown.")
+    memory_bytes: int = status_field(0, "Resident memory of this server process; 0 if unknown.")
     first_round: int = status_field(0, "First round that this server process committed; 0 if there is none yet.")
     digest: int = status_field(0, "Checksum of the global model.")
     min_workers: int | None = status_field(None, "Number of workers that round 1 waits for; null if not set.")

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -36,6 +37,7 @@ from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox, encode_frame
 from loscar_proto.rpc.stream import RESUME_TIMEOUT_S, parse_resume_header
+from loscar_proto.system.processes import read_usage
 from loscar_server.admission import AdmissionInterceptor, Context, slow_reader_error
 from loscar_server.config import StreamLimits
 from loscar_server.final_checkpoint import FinalCheckpointGate
@@ -331,7 +333,10 @@ class ParameterService:
     async def status(self, data: bytes, context: Context) -> pb.StatusReply:
         await self.admission.parse_request(pb.StatusRequest, data, context)
         self._last_status_call_s = self.clock()
-        return pb.StatusReply(json=to_json(self.current_status()))
+        status = self.current_status()
+        with contextlib.suppress(OSError):  # The process may have no file descriptor left.
+            status = replace(status, **read_usage(os.getpid())._asdict())
+        return pb.StatusReply(json=to_json(status))
 
     def current_status(self) -> RunStatus:
         now = self.clock()

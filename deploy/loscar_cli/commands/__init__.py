@@ -142,8 +142,8 @@ COMMAND_GROUPS = {
         ),
         "loadtest": Command(
             "measure how many workers a server can handle",
-            main_options=("--workers", "--params", "--density", "--link", "--limit", "--json"),
-            examples=("loscar loadtest --workers 8,32 --params 1M",),
+            main_options=("--workers", "--params", "--link", "--limit", "--shards", "--output"),
+            examples=("loscar loadtest --link 200ms --limit 500ms",),
             arguments="[JOIN_URL] [OPTIONS]",
         ),
         "evaluate": Command(

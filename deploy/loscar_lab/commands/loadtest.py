@@ -1,67 +1,98 @@
-"""`loscar loadtest`: measures a server under many synthetic workers."""
+"""`loscar loadtest`: measures how many workers a server can carry."""
 
 from __future__ import annotations
 
-import math
 import sys
+import time
 from argparse import ArgumentParser, Namespace
-from importlib.util import find_spec
-from typing import Any
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
-from loscar_cli.extras import install_hint
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, LimitMissedError
+from loscar_core.protocol.config import RunConfig
+from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.output import can_draw_charts
+from loscar_proto.system.atomic_files import check_writable, explain_write_error, write_json
 
-DEFAULT_SERIES_ROUNDS = "50"
-"""Default number of rounds per test when several worker counts are tested."""
+if TYPE_CHECKING:
+    from loscar_lab.loadtest.stage import Stage
+
+SERVER_OPTIONS = ("density", "selection", "wire_dtype", "sync_interval")
+SERVER_STATE_NOTE = (
+    "The server now holds a synthetic model, also in its checkpoints. It accepts further load tests, but rejects real "
+    "workers.\nBefore you train, end its run with `loscar stop`, and start a run with a new name and directory."
+)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    from loscar_lab.loadtest.options import LoadTestOptions
-
-    text = "use this fresh server, started with --min-workers N on a private network, instead of starting one"
+    text = "test this unused server, or these shards separated by ; (default: start a server)"
     parser.add_argument("server", nargs="?", metavar="JOIN_URL", help=text)
-    text = "number of synthetic workers, all in this process; several numbers are tested in turn"
-    parser.add_argument("--workers", metavar="N[,N…]", default="16", help=text)
-    text = "report the largest worker count for which 95 %% of the rounds take less than this"
-    parser.add_argument("--limit", metavar="TIME", help=text)
-    options.add_dataclass_options(parser, LoadTestOptions, exclude=("workers", "server"))
+    options.add_dataclass_options(parser, LoadTestOptions)
+    text = "directory for loadtest.json and loadtest.png (default: a new one under runs/)"
+    parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_json_option(parser)
+    options.add_dataclass_options(parser.add_argument_group("server without JOIN_URL"), RunConfig, *SERVER_OPTIONS)
     options.add_client_security(parser)
 
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    from loscar_lab.loadtest.options import LoadTestOptions
-    from loscar_lab.loadtest.report import format_capacity, format_result, max_workers_within, run_load_tests
+    from loscar_lab.loadtest.runner import LoadTest, check_private_address
+    from loscar_proto.rpc.address import parse_servers
+    from loscar_proto.rpc.join_url import JoinUrl
     from loscar_proto.system import event_loops
     from loscar_proto.system.memory import tune_malloc_for_training
+    from loscar_proto.system.sockets import raise_connection_limit
 
-    tune_malloc_for_training()  # as real workers do
-    limit_s = math.inf if args.limit is None else options.parse_seconds("--limit", args.limit, positive=True)
-    counts = args.workers.split(",")
-    is_series = len(counts) > 1 or args.limit is not None
-    if is_series and isinstance(args.rounds, options.DefaultOptionValue):
-        args.rounds = DEFAULT_SERIES_ROUNDS
-    values = [
-        options.read_dataclass_options(LoadTestOptions, Namespace(**{**vars(args), "workers": text})) for text in counts
-    ]
-    plans = [LoadTestOptions(**fields) for fields in sorted(values, key=lambda fields: fields["workers"])]
-    if args.server is not None and len(plans) > 1:
-        raise ConfigError("a given server allows only one value of --workers: each number needs a fresh server")
-    if find_spec("psutil") is None and args.server is None:
-        print(f"the server's CPU and memory are not measured without psutil; {install_hint('lab')}", file=sys.stderr)
-    results = event_loops.run(run_load_tests(plans, options.read_client_security(args), limit_s))
-    report: dict[str, Any] = results[0]
-    if is_series:
-        limit = {} if args.limit is None else {"limit_s": limit_s, "max_workers": max_workers_within(results, limit_s)}
-        report = {**limit, "tests": results}
-    if args.json:
-        print_json(report)
-    elif not is_series:
-        print("\n".join(format_result(results[0])))
-    elif args.limit is not None:
-        print(format_capacity(results, plans[0].link, limit_s))
+    plan = LoadTestOptions(**options.read_dataclass_options(LoadTestOptions, args))
+    if len(plan.links) < len(plan.link.split(";")):
+        raise ConfigError(f"--link must name at most one link for each of the {len(plan.links)} workers")
+    options.read_dataclass_options(RunConfig, args, *SERVER_OPTIONS)
+    settings = {name: text for name, text in options.explicit_options(RunConfig, args).items() if name != "rounds"}
+    servers = () if args.server is None else parse_servers(args.server)
+    if servers and (settings or plan.shards > 1):
+        flag = options.to_flag(min(settings, default="shards"))
+        raise ConfigError(f"{flag} cannot change a running server: start that server with the setting instead")
+    for server in servers:
+        if not isinstance(server, JoinUrl):
+            check_private_address(server)
+    output = args.output or Path("runs") / time.strftime("%Y%m%d-%H%M%S-loadtest")
+    with explain_write_error(f"--output {output}", ConfigError):
+        output.parent.mkdir(parents=True, exist_ok=True)
+    check_writable("--output", output, is_directory=True)
+
+    tune_malloc_for_training()
+    raise_connection_limit()
+    test = LoadTest(plan, options.read_client_security(args))
+    try:
+        event_loops.run(test.run(servers, settings))
+    finally:  # The stages that precede an error or Ctrl+C are still worth reporting.
+        if test.stages:
+            _report(test.stages, plan, output, as_json=args.json)
+        if servers and any(worker.run.welcome for worker in test.workers):
+            print(SERVER_STATE_NOTE, file=sys.stderr)
+    if not test.stages[-1].meets(plan.limit_s):
+        raise LimitMissedError(f"the rounds miss the limit of {args.limit} with {test.stages[-1].workers} workers")
     return 0
+
+
+def _report(stages: list[Stage], plan: LoadTestOptions, output: Path, *, as_json: bool) -> None:
+    from loscar_lab.loadtest.report import draw_stages, find_capacity, format_stages
+
+    result = {
+        "options": asdict(plan) | {"server_link": str(plan.server_link)},
+        "max_workers": None if plan.limit_s is None else find_capacity(stages, plan.limit_s),
+        "stages": [asdict(stage) for stage in stages],
+    }
+    if as_json:
+        print_json(result)
+    else:
+        print(format_stages(stages, plan.limit_s), f"Results: {output}", sep="\n", flush=True)
+    output.mkdir(exist_ok=True)
+    write_json(output / "loadtest.json", result)
+    if can_draw_charts():
+        draw_stages(stages, plan, output / "loadtest.png")

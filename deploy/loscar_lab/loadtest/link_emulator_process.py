@@ -1,4 +1,4 @@
-"""Runs the emulated links of a load test in a separate process, because they need more CPU than the workers do."""
+"""Runs the emulated links of a load test in a separate process, so that they can use another CPU core."""
 
 from __future__ import annotations
 
@@ -7,14 +7,22 @@ import json
 
 from loscar_cli.launch.processes import init_child_process
 from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkProxyGroup
+from loscar_netem.proxy import LinkProxy, LinkProxyGroup
 from loscar_proto.system import event_loops
 
 
-async def _serve(host: str, port: int, link: str, workers: int) -> None:
-    """Print the ports of the links as JSON, and forward traffic until the process is terminated."""
-    group = LinkProxyGroup(host, port, [LinkSpec.parse(link)] * workers)
-    print(json.dumps(await group.start()), flush=True)
+async def _serve(servers: list[tuple[str, int]], links: list[str], server_link: str) -> None:
+    """Print the port of each server's link to each worker as JSON, and forward traffic until terminated."""
+    groups: list[LinkProxyGroup] = []
+    for host, port in servers:
+        if server_link != "none":
+            shared = LinkProxy(host, port, LinkSpec.parse(server_link))
+            await shared.start()
+            host, port = shared.address
+        groups.append(LinkProxyGroup(host, port, [LinkSpec.parse(link) for link in links]))
+        for link, first in zip(groups[-1].links, groups[0].links, strict=True):
+            link.up, link.down = first.up, first.down  # A worker's connections to all shards share its bandwidth.
+    print(json.dumps([await group.start() for group in groups]), flush=True)
     await asyncio.Event().wait()
 
 

@@ -4,26 +4,38 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loscar_core.errors import ConfigError
+from loscar_cli.options import parse_int
 from loscar_core.options import option
-from loscar_core.selection.selectors import SelectionKind
 from loscar_netem.link_spec import LinkSpec
+
+MAX_WORKERS = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class LoadTestOptions:
-    """The options of one load test. The measured rounds are preceded by a tenth as many warm-up rounds."""
+    """The options of a load test. Their help texts describe the fields."""
 
-    workers: int = option(16, "number of synthetic workers, all in this process", "N", minimum=1, maximum=1024)
-    num_parameters: int = option(25_000_000, "number of parameters of the model", "N", name="params", minimum=1)
-    density: float = option(0.001, "fraction of the parameters sent per round", "F", exclusive_minimum=0, maximum=1)
-    selection: SelectionKind = option(SelectionKind.SWEEP, "sweep, random or all", "NAME")
-    rounds: int = option(200, "rounds to measure", "N", minimum=1)
-    link: LinkSpec = option(
-        LinkSpec(), "emulated link between each worker and the server", "SPEC", parse=LinkSpec.parse
+    workers: str = option("4,8,16,32,64,128", "number of synthetic workers in each stage", "N[,N…]")
+    limit_s: float | None = option(
+        None, "stop and fail at the first stage whose p95 round time is longer", "TIME", exclusive_minimum=0
     )
-    server: str | None = option(None, "join URL or address of a fresh server; None starts a server")
+    link: str = option("none", "emulated link of each worker; workers take turns among several", "SPEC[;SPEC…]")
+    server_link: LinkSpec = option(
+        LinkSpec(), "emulated link of each server, which all workers share", "SPEC", parse=LinkSpec.parse
+    )
+    num_parameters: int = option(1_000_000, "number of parameters of the model", "N", name="params", minimum=1)
+    step_time_s: float = option(0.1, "duration of a worker's optimizer step", "TIME", exclusive_minimum=0)
+    warm_up_s: float = option(8.0, "time in each stage for the server to tune its rounds", "TIME", minimum=0)
+    rounds: int = option(30, "rounds to measure in each stage", "N", minimum=1)
+    shards: int = option(1, "number of servers to start, each for a range of the model", "N", minimum=1, maximum=64)
 
-    def __post_init__(self) -> None:
-        if self.selection is SelectionKind.TOPK:
-            raise ConfigError(f"--selection {self.selection.value}: synthetic workers have no changes to choose from")
+    @property
+    def stages(self) -> list[int]:
+        """The ascending numbers of workers. Raises ConfigError if one is invalid."""
+        return sorted({parse_int("--workers", text, 1, MAX_WORKERS) for text in self.workers.split(",")})
+
+    @property
+    def links(self) -> list[LinkSpec]:
+        """The link of each worker of the last stage. Raises ConfigError if one is invalid."""
+        specs = [LinkSpec.parse(text) for text in self.link.split(";")]
+        return [specs[index % len(specs)] for index in range(self.stages[-1])]

@@ -1,83 +1,63 @@
-"""Runs a series of load tests and formats their results."""
+"""Presents the stages of a load test as a table with a verdict, and as a chart."""
 
 from __future__ import annotations
 
-import contextlib
-import sys
 from collections.abc import Sequence
-from itertools import takewhile
-from typing import Any
+from pathlib import Path
 
-from loscar_cli.monitor.display import make_console
-from loscar_core.units import format_duration, write_duration
+from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.runner import LoadTest
-from loscar_netem.link_spec import LinkSpec
-from loscar_proto.rpc.auth import ClientSecurity
+from loscar_lab.loadtest.stage import Stage
+from loscar_lab.output import format_table, open_chart
 
-BUSY_CPU_FRACTION = 0.8
-"""Above this fraction of a CPU core, the synthetic workers may be the bottleneck instead of the server."""
-
-
-async def run_load_tests(
-    plans: Sequence[LoadTestOptions], security: ClientSecurity, limit_s: float
-) -> list[dict[str, Any]]:
-    """Run the tests in order, each against a fresh server, and print progress to standard error.
-
-    The series stops after the first test whose median round time exceeds `limit_s`. Returns the results so far.
-    """
-    console, results = make_console(sys.stderr), []
-    for plan in plans:
-        test = LoadTest(plan, security, limit_s)
-        with console.status(test) if console.is_terminal else contextlib.nullcontext():
-            results.append(await test.run())
-        if len(plans) > 1:
-            console.print(f"{plan.workers:>4} workers: {_format_round_times(results[-1])}", highlight=False)
-        if results[-1]["round_ms"]["p50"] > 1e3 * limit_s:
-            break
-    return results
+ADVICE = {
+    "server": "Give the server a faster core of its own, or divide the model among shards.",
+    "link": "A faster server would gain little.",
+    "load generator": "The server may carry more: run the test from another or a faster machine.",
+}
 
 
-def _format_round_times(result: dict[str, Any]) -> str:
-    round_ms = result["round_ms"]
-    return f"a round takes {round_ms['p50']:.1f} / {round_ms['p95']:.1f} / {round_ms['p99']:.1f} ms (50 / 95 / 99 %)"
+def find_capacity(stages: Sequence[Stage], limit_s: float | None) -> int:
+    """Return the largest number of workers whose stage meets the limit, or 0."""
+    return max((stage.workers for stage in stages if stage.meets(limit_s)), default=0)
 
 
-def max_workers_within(results: Sequence[dict[str, Any]], limit_s: float) -> int | None:
-    """Return the largest worker count up to which the p95 round time stays below `limit_s`, or None."""
-    within = [
-        result["workers"] for result in takewhile(lambda result: result["round_ms"]["p95"] < 1e3 * limit_s, results)
+def format_stages(stages: Sequence[Stage], limit_s: float | None) -> str:
+    rows = [
+        {
+            "workers": str(stage.workers),
+            "round ms p50/p95/p99": "/".join(f"{1e3 * seconds:.0f}" for seconds in stage.round_s.values()),
+            "round size": f"{stage.coordinates:,} {stage.wire_dtype}",
+            "MB/s in/out": f"{stage.bytes_in_per_s / 1e6:.2f}/{stage.bytes_out_per_s / 1e6:.2f}",
+            "server CPU": f"{stage.server_cpu:.0%}",
+            "memory": f"{stage.server_memory_bytes / 1e6:.0f} MB",
+            "errors": str(sum(stage.errors.values())),
+            "bottleneck": stage.bottleneck,
+        }
+        for stage in stages
     ]
-    return within[-1] if within else None
+    last = stages[-1]
+    lines = [format_table(rows, ["bottleneck"]), ""]
+    if limit_s is not None and (capacity := find_capacity(stages, limit_s)):
+        untried = "; more were not tried" if capacity == last.workers else ""
+        lines.append(f"Up to {capacity} workers, 95% of the rounds take at most {format_duration(limit_s)}{untried}.")
+    parts = ", ".join(f"{name} {format_duration(seconds)}" for name, seconds in last.busy_s.items())
+    lines.append(f"With {last.workers} workers, the bottleneck is the {last.bottleneck}. {ADVICE[last.bottleneck]}")
+    lines.append(f"Time per round, partly in parallel: {parts}.")
+    counts = {**last.errors, "stragglers": last.stragglers}
+    lines += [f"{kind.replace('_', ' ').capitalize()}: {count}." for kind, count in counts.items() if count]
+    return "\n".join(lines)
 
 
-def format_capacity(results: Sequence[dict[str, Any]], link: LinkSpec, limit_s: float) -> str:
-    """Describe how many workers the server supports, with a warning if the test itself was the bottleneck."""
-    max_workers, last, text = max_workers_within(results, limit_s), results[-1], str(link)
-    link_phrase = {"none": "", f"rtt={write_duration(link.rtt_s)}": f" at {format_duration(link.rtt_s)}"}.get(
-        text, f" at {text}"
-    )
-    rounds = f"workers{link_phrase}: 95 % of the rounds below {format_duration(limit_s)}"
-    if max_workers == last["workers"]:
-        return f"up to {max_workers} {rounds}; more were not tried"
-    verdict = f"not even {results[0]['workers']} {rounds}" if max_workers is None else f"up to {max_workers} {rounds}"
-    if last["workers_cpu"] > BUSY_CPU_FRACTION:
-        verdict += f"\nThe synthetic workers kept {last['workers_cpu']:.1f} cores busy: a server alone may manage more."
-    return verdict
-
-
-def format_result(result: dict[str, Any]) -> Sequence[str]:
-    """Return the result of one load test as lines of text."""
-    lines = [
-        f"{result['workers']} workers, {result['coordinates']:,} of {result['num_parameters']:,} coordinates "
-        f"per round, link {result['link']}",
-        f"{result['rounds']} rounds in {result['seconds']:.1f} s: {result['rounds_per_s']:.1f} per second, "
-        f"{result['payload_bytes_per_s'] / 1e6:.1f} MB/s of payload in and out",
-        _format_round_times(result),
-    ]
-    if result["server_cpu_ms_per_contribution"] is not None:
-        lines.append(
-            f"server: {result['server_cpu_ms_per_contribution']:.2f} ms of CPU time per contribution, "
-            f"{result['server_peak_bytes'] / 1e6:.0f} MB peak memory (model: {result['model_bytes'] / 1e6:.0f} MB)"
-        )
-    return lines
+def draw_stages(stages: Sequence[Stage], options: LoadTestOptions, path: Path) -> None:
+    workers = [str(stage.workers) for stage in stages]
+    title = f"Load test with {options.num_parameters:,} parameters, link: {options.link}"
+    with open_chart(path, title, num_panels=2) as (rounds, parts):
+        for name in stages[0].round_s:
+            rounds.plot(workers, [1e3 * stage.round_s[name] for stage in stages], "o-", label=name)
+        if options.limit_s is not None:
+            rounds.axhline(1e3 * options.limit_s, color="black", linestyle="--", label="limit for p95")
+        rounds.set(xlabel="workers", ylabel="round time (ms)", ylim=(0, None))
+        for name, color in zip(stages[0].busy_s, ("C3", "C4", "C7"), strict=True):
+            parts.plot(workers, [1e3 * stage.busy_s[name] for stage in stages], "s-", color=color, label=name)
+        parts.set(xlabel="workers", ylabel="time per round (ms)", ylim=(0, None))

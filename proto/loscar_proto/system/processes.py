@@ -12,7 +12,9 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
+
+import psutil
 
 INTERRUPT_GRACE_S = 3.0
 ORPHAN_EXIT_TIMEOUT_S = 10.0
@@ -95,17 +97,29 @@ def lower_priority() -> None:
         os.nice(19)
 
 
+class ProcessUsage(NamedTuple):
+    """A process's CPU time, the time for which its main thread has waited for a core, and its resident memory."""
+
+    cpu_s: float
+    cpu_wait_s: float
+    memory_bytes: int
+
+
+def read_usage(pid: int) -> ProcessUsage:
+    """Return the resources that a process has used so far. The wait is 0 except on Linux."""
+    process = psutil.Process(pid)
+    wait_ns = 0
+    with suppress(OSError):
+        wait_ns = int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[1])
+    times = process.cpu_times()
+    return ProcessUsage(times.user + times.system, wait_ns / 1e9, process.memory_info().rss)
+
+
 def list_process_tree(root: int) -> list[int]:
-    """Return the ID of a process and, on Linux only, those of its descendants."""
-    children: dict[int, list[int]] = {}
-    for directory in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, ValueError):  # The process may have ended.
-            _, parent, *_ = (directory / "stat").read_bytes().rpartition(b")")[2].split()
-            children.setdefault(int(parent), []).append(int(directory.name))
-    tree = [root]
-    for pid in tree:
-        tree.extend(children.pop(pid, ()))
-    return tree
+    """Return the IDs of a process and its descendants, or nothing if it has ended."""
+    with suppress(psutil.Error):
+        return [root, *(child.pid for child in psutil.Process(root).children(recursive=True))]
+    return []
 
 
 def has_loaded_library(pid: int, name: str) -> bool:

@@ -1,0 +1,106 @@
+"""Derives the result of one stage of a load test from what its workers and servers have measured."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import fmean, mode
+from typing import NamedTuple
+
+import numpy as np
+
+from loscar_core.server.status import RunStatus
+from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.synthetic_worker import RoundSample, SyntheticWorker
+from loscar_netem.link_spec import LinkSpec
+from loscar_proto.system.processes import ProcessUsage
+
+PERCENTILES = (50, 95, 99)
+
+
+class Counters(NamedTuple):
+    """The cumulative counters at one moment: of each server, of the generator's processes, and of the errors."""
+
+    time_s: float
+    servers: Sequence[RunStatus]
+    generators: Sequence[ProcessUsage]
+    errors: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stage:
+    """The measurements with one number of workers. docs/guides/load-testing.md defines the fields."""
+
+    workers: int
+    stragglers: int
+    rounds: int
+    seconds: float
+    round_s: dict[str, float]
+    coordinates: int
+    wire_dtype: str
+    bytes_in_per_s: float
+    bytes_out_per_s: float
+    server_cpu: float
+    server_cpu_s_per_contribution: float
+    server_memory_bytes: int
+    generator_cpu: float
+    errors: dict[str, int]
+    busy_s: dict[str, float]
+    bottleneck: str
+
+    def meets(self, limit_s: float | None) -> bool:
+        return limit_s is None or (self.round_s["p95"] <= limit_s and not self.errors["stalled_workers"])
+
+
+def measure_stage(
+    options: LoadTestOptions, workers: Sequence[SyntheticWorker], start: Counters, end: Counters
+) -> Stage:
+    """Summarize the time from `start` to `end`, in which at least one of the `workers` must have completed a round."""
+    seconds = end.time_s - start.time_s
+    servers = list(zip(start.servers, end.servers, strict=True))
+    generators = list(zip(start.generators, end.generators, strict=True))
+    active = [worker for worker in workers if worker.samples]
+    samples = [sample for worker in active for sample in worker.samples]
+    # Every worker gets the same weight. Otherwise stragglers, which complete few rounds, would hardly count.
+    max_samples = max(len(worker.samples) for worker in active)
+    times = np.array([np.resize([sample.seconds for sample in worker.samples], max_samples) for worker in active])
+
+    # A process that waits for a core, as under a container's CPU limit, delays a round as much as one that computes.
+    period_s = seconds * len(active) / len(samples)
+    busy_s = {
+        name: period_s * min(1, max(b.cpu_s + b.cpu_wait_s - a.cpu_s - a.cpu_wait_s for a, b in processes) / seconds)
+        for name, processes in (("server", servers), ("load generator", generators))
+    }
+    links, num_workers = options.links, len(workers) // len(servers)
+    emulated_s = max(_link_time_s(links[worker.index], worker.samples, len(servers)) for worker in active)
+    emulated_s = max(emulated_s, _link_time_s(options.server_link, samples, num_workers))
+    # The properties of a real link are unknown, so it accounts for the time in which neither side was busy.
+    busy_s["link"] = max(emulated_s, float(times.mean()) - sum(busy_s.values()))
+
+    server_cpu_s = [after.cpu_s - before.cpu_s for before, after in servers]
+    errors = {kind: count - start.errors[kind] for kind, count in end.errors.items()}
+    return Stage(
+        workers=num_workers,
+        stragglers=len({worker.index for worker in active if worker.samples[-1].plan.kind.is_async}),
+        rounds=min(after.round - before.round for before, after in servers),
+        seconds=seconds,
+        round_s={f"p{percentile}": float(np.percentile(times, percentile)) for percentile in PERCENTILES},
+        coordinates=round(len(servers) * fmean(sample.plan.count for sample in samples)),
+        wire_dtype=mode(sample.plan.wire_dtype.value for sample in samples),
+        bytes_in_per_s=sum(after.bytes_in - before.bytes_in for before, after in servers) / seconds,
+        bytes_out_per_s=sum(after.bytes_out - before.bytes_out for before, after in servers) / seconds,
+        server_cpu=max(server_cpu_s) / seconds,
+        server_cpu_s_per_contribution=sum(server_cpu_s) / len(samples),
+        server_memory_bytes=max(status.memory_bytes for status in end.servers),
+        generator_cpu=max(after.cpu_s - before.cpu_s for before, after in generators) / seconds,
+        errors={**errors, "stalled_workers": len({worker.index for worker in workers if not worker.samples})},
+        busy_s=busy_s,
+        bottleneck=max(busy_s, key=busy_s.__getitem__),
+    )
+
+
+def _link_time_s(link: LinkSpec, samples: Sequence[RoundSample], num_streams: int) -> float:
+    """Return the least time that a link adds to a round if it carries `num_streams` streams with such traffic."""
+    up_s = fmean(sample.bytes_up for sample in samples) / (link.up.rate_bytes_per_s or np.inf)
+    down_s = fmean(sample.bytes_down for sample in samples) / (link.down.rate_bytes_per_s or np.inf)
+    return link.rtt_s + num_streams * max(up_s, down_s)

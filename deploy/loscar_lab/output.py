@@ -1,0 +1,48 @@
+"""Formats the tables and draws the charts of `loscar compare` and `loscar loadtest`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from loscar_cli.extras import install_hint
+
+log = logging.getLogger("loscar")
+
+
+def format_table(rows: Sequence[dict[str, str]], text_columns: Sequence[str] = ()) -> str:
+    """Format rows that map headings to cells. Only the `text_columns` are aligned to the left."""
+    widths = {heading: max(len(heading), *(len(row[heading]) for row in rows)) for heading in rows[0]}
+    lines = []
+    for row in ({heading: heading for heading in widths}, *rows):
+        cells = (f"{row[name]:{'<' if name in text_columns else '>'}{width}}" for name, width in widths.items())
+        lines.append("  ".join(cells).rstrip())
+    return "\n".join(lines)
+
+
+def can_draw_charts() -> bool:
+    """Return whether Matplotlib is installed, and warn if it is not."""
+    if find_spec("matplotlib") is None:
+        log.warning("no chart is drawn without matplotlib; %s", install_hint("lab"))
+        return False
+    return True
+
+
+@contextmanager
+def open_chart(path: Path, title: str, num_panels: int = 1) -> Iterator[list[Any]]:
+    """Yield Matplotlib axes that lie side by side, and then add their legends and save them as the image `path`."""
+    logging.getLogger("matplotlib").setLevel(logging.WARNING)
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(4 + 3.5 * num_panels, 4.5), dpi=120, layout="constrained")
+    figure.suptitle(title)
+    figure.subplots(1, num_panels)
+    yield figure.axes
+    for axes in figure.axes:
+        axes.grid(alpha=0.3)
+        axes.legend()
+    figure.savefig(path)
