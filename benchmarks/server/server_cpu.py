@@ -22,8 +22,7 @@ from loscar_proto.system import event_loops
 WORKERS = 64
 MAX_CPU_RATIO = 1.4
 CASES = {
-    "small rounds": "--params 25M --density 0.001 --selection sweep --wire-dtype float32 --sync-interval 1ms "
-    "--warm-up 2s --rounds 60",
+    "small rounds": "--params 25M --density 0.001 --wire-dtype float32 --sync-interval 1ms --warm-up 2s --rounds 60",
     "default settings": "",
 }
 

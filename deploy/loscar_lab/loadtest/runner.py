@@ -35,7 +35,8 @@ from loscar_proto.system.processes import read_usage
 
 log = logging.getLogger("loscar")
 
-MATRIX_WIDTH = 512
+MATRIX_WIDTH = 768
+"""Width of the synthetic weight matrices, as in BERT and GPT-2."""
 POLL_INTERVAL_S = 0.02
 JOIN_INTERVAL_S = 0.01
 """Time between the starts of two workers. A server rejects more than 200 joins per second."""
