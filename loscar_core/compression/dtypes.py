@@ -111,6 +111,16 @@ def payload_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> Floats
     return finite_norms
 
 
+def validated_norms(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float) -> Floats:
+    """Check a payload as `validate_payload` does, and return its `payload_norms`."""
+    if wire_dtype.itemsize > 1 and 0 < len(payload) == payload_size(wire_dtype, count):
+        norms = _block_norms(wire_dtype.codec.values(payload, count))
+        if float(norms.max()) < max_magnitude / 2:  # The norms bound all floats, which saves two passes over them.
+            return norms
+    validate_payload(payload, wire_dtype, count, max_magnitude)
+    return payload_norms(payload, wire_dtype, count)
+
+
 def block_norms(values: Floats, wire_dtype: WireDtype = WireDtype.FLOAT32) -> Floats:
     """Return the Euclidean norm of each block of 512 values, as ⌈n/512⌉ float32. The last block may be shorter.
 
@@ -132,8 +142,8 @@ def split_into_blocks(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 def _block_norms(values: np.ndarray) -> Floats:
     blocks, rest = split_into_blocks(values)
-    with np.errstate(over="ignore"):
-        squares = np.einsum("ij,ij->i", blocks, blocks)
-        # `dot` would call BLAS, and MKL rounds differently depending on the address of the array.
-        norms: Floats = np.sqrt(np.append(squares, np.einsum("i,i", rest, rest)) if rest.size else squares)
-    return norms
+    squares: Floats = np.empty(len(blocks) + bool(rest.size), values.dtype)
+    np.einsum("ij,ij->i", blocks, blocks, out=squares[: len(blocks)])
+    if rest.size:  # `dot` would call BLAS, and MKL rounds differently depending on the address of the array.
+        squares[-1] = np.einsum("i,i", rest, rest)
+    return np.sqrt(squares, out=squares)

@@ -74,7 +74,7 @@ class EncodedVector:
     def add_to(self, out: Floats, factor: float = 1.0, start: int = 0) -> None:
         """Add `factor` times the values from position `start` on to `out`, a contiguous float32 vector."""
         stop = start + out.size
-        for chunk in self.chunks_within(start, stop):
+        for chunk in self.chunks if (start, stop) == (0, self.size) else self.chunks_within(start, stop):
             first, last = max(start, chunk.start), min(stop, chunk.stop)
             target = out[first - start : last - start]
             if (first, last) == (chunk.start, chunk.stop):

@@ -110,6 +110,7 @@ class ParameterService:
         self._stop_replicated = asyncio.Event()
         self._last_status_call_s = -math.inf
         self._finished_s = -math.inf
+        self._kernel_loader = threading.Thread(target=load_kernels, name="load kernels")
 
     @property
     def phase(self) -> ServerPhase:
@@ -247,12 +248,8 @@ class ParameterService:
                 # A task's worker learns the run's method from MissingStateError, and joins again at once.
                 if stream is not None and not isinstance(error, MissingStateError):
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
-            case fx.RunStarted() if self.machine.replica is not None:
-                policy = MemoryPolicy.for_model(self.machine.replica.vector.size, self.machine.limits.sizes)
-                fixed_dtype = self.machine.config.wire_dtype
-                if policy.compiles_codecs and (fixed_dtype is None or isinstance(fixed_dtype.codec, PackedCodec)):
-                    # Rounds use the NumPy codecs until the thread has finished.
-                    threading.Thread(target=load_kernels, name="load kernels").start()
+            case fx.RunStarted() | fx.MemberJoined():
+                self._load_kernels_if_worthwhile()
             case fx.RoundCommitted(position=position):
                 self.first_round = self.first_round or position.round
             case fx.RunFinished():
@@ -265,6 +262,17 @@ class ParameterService:
             case _:
                 pass
         self._on_effect(effect)
+
+    def _load_kernels_if_worthwhile(self) -> None:
+        """Start to load the compiled codecs. Rounds use the NumPy codecs meanwhile."""
+        machine, fixed_dtype = self.machine, self.machine.config.wire_dtype
+        if machine.replica is None or self._kernel_loader.ident is not None:
+            return
+        # The policy's threshold suits a few workers, but the server decodes the values of all.
+        num_values = machine.replica.vector.size * max(1, len(machine.members) // 4)
+        may_pack = fixed_dtype is None or isinstance(fixed_dtype.codec, PackedCodec)
+        if may_pack and MemoryPolicy.for_model(num_values, machine.limits.sizes).compiles_codecs:
+            self._kernel_loader.start()
 
     # --- timers ---------------------------------------------------------------------------------------------
 

@@ -7,15 +7,19 @@ import contextlib
 import secrets
 from collections.abc import Callable, Sequence
 
-from loscar_core.protocol.messages import HeartbeatReply, SnapshotChunk
+from loscar_core.protocol.messages import AggregateChunk, HeartbeatReply, SnapshotChunk
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_server_message
-from loscar_proto.rpc.outbox import Outbox
+from loscar_proto.rpc.outbox import MAX_BATCH_BYTES, Outbox
 from loscar_proto.rpc.stream import Stream
 
 STREAM_ID_BYTES = 16
+
+BATCH_DELAY_PER_STREAM_S = 3e-4
+"""Time per recipient for which a small aggregate waits for the round's next message, so that both share one write. It
+is about the time that the server needs to read the next bucket of all workers."""
 
 
 class WorkerStream(Stream):
@@ -107,8 +111,11 @@ class StreamTable:
         if isinstance(message, SnapshotChunk) and all(stream.outbox.rate_meter.is_slow for stream in streams):
             message = message.compressed()
         payload = encode_server_message(message)
+        may_wait = isinstance(message, AggregateChunk) and 2 * len(payload) <= MAX_BATCH_BYTES
         for stream in streams:
-            stream.outbox.put(payload, urgent=isinstance(message, HeartbeatReply))
+            stream.outbox.put(payload, urgent=isinstance(message, HeartbeatReply), flush=not may_wait)
+        if may_wait:
+            asyncio.get_running_loop().call_later(BATCH_DELAY_PER_STREAM_S * len(streams), _flush, streams)
 
     def close(self, effect: fx.CloseStream) -> None:
         """Close a stream with the given error or `Goodbye` message, unless the stream has already ended."""
@@ -125,3 +132,8 @@ class StreamTable:
         """Wait until no stream is open or the timeout expires."""
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._empty.wait(), timeout_s)
+
+
+def _flush(streams: Sequence[WorkerStream]) -> None:
+    for stream in streams:
+        stream.outbox.flush()

@@ -10,6 +10,7 @@ change only when the round is committed. The server then adds the encoded aggreg
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -22,8 +23,7 @@ from loscar_core.compression.dtypes import (
     WireDtype,
     encode,
     encode_and_subtract,
-    payload_norms,
-    validate_payload,
+    validated_norms,
 )
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import MalformedMessageError, RoundMismatchError, SelectionMismatchError
@@ -89,8 +89,7 @@ class BucketSum:
         if payload and self.bucket.is_buffer:
             validate_buffer_changes(from_bytes(payload, size))
         elif payload:
-            validate_payload(payload, self.wire_dtype, size, MAX_MAGNITUDE)
-            self.norms[slot] = payload_norms(payload, self.wire_dtype, size)
+            self.norms[slot] = validated_norms(payload, self.wire_dtype, size, MAX_MAGNITUDE)
         update.insert(0, size, payload)
         self.updates[slot] = update
 
@@ -169,6 +168,7 @@ class RoundAccumulator:
             BucketSum(bucket, WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype) for bucket in self.buckets
         ]
         self._num_open = len(self._sums)
+        self._num_received: Counter[int] = Counter()  # Buckets by slot.
         self._run_steps: dict[int, int] = {}  # The plausible part of `Contribution.run_steps`, by slot.
         self._replica = replica
         self.residual = residual
@@ -205,7 +205,7 @@ class RoundAccumulator:
         return len(self.slots) - min(len(state.received) for state in self._sums)
 
     def has_received_all_buckets(self, slot: int) -> bool:
-        return all(slot in state.received for state in self._sums)
+        return self._num_received[slot] == len(self._sums)
 
     def has_sent_values(self, slot: int) -> bool:
         """Return whether the complete contribution of `slot` has changes in more than half of the parameter buckets."""
@@ -274,6 +274,7 @@ class RoundAccumulator:
             return False  # If the bucket was closed without this member, it sends the progress in a later round.
         self._store(state, slot, message)
         state.received[slot] = crc
+        self._num_received[slot] += 1
         if message.bucket == 0:
             # The count never falls, so a claim must be backed by steps. The factor lets a count that lags catch up.
             max_rise = min(2 * message.update_steps, MAX_STEP_COUNT_RISE)

@@ -103,12 +103,13 @@ def find_rare_rows(
     is_left_alone = _is_much_shorter(squares, speeds)
     model_squares = _row_products(model, model, starts)
     rounding = np.minimum(ROUNDING_FRACTIONS[0] * squares.max(axis=0), ROUNDING_FRACTIONS[1] * model_squares)
+    is_left_alone &= (sizes >= MIN_DECAYING_ROW) | (rounding >= (1 - MAX_UNEXPLAINED_FRACTION) * squares)
     for index in np.flatnonzero((is_left_alone & (squares > rounding)).any(axis=1)).tolist():
         worker = workers[index]
         products = _row_products(worker.update.decode(), model, starts)
         decay = safe_ratio(np.square(np.minimum(products, 0)), model_squares)
         noise = NOISE_FRACTION.get(wire_dtype, 0.0) * _spread_over_rows(worker.noise_norms, bounds)
-        explained = rounding + np.where(sizes >= MIN_DECAYING_ROW, decay + noise, 0)
+        explained = rounding + (decay + noise)
         is_left_alone[index] &= explained >= (1 - MAX_UNEXPLAINED_FRACTION) * squares[index]
 
     idle_speeds = np.einsum("i,ij->j", speeds, is_left_alone)

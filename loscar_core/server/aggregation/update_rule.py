@@ -123,7 +123,7 @@ def aggregate(
             continue
         if norms is None:
             norms = block_norms(update.decode())
-        if norms.any():
+        if np.count_nonzero(norms):
             update.add_to(total, scale * speed**0.5)
             lengths.append(norms.astype(np.float64) * scale)
             direction_weights.append([speed**0.5])

@@ -46,6 +46,7 @@ class ContributionWeighting:
         self._seed = config.seed
         self._splits_work = config.split_work
         self._agreement = 0.0  # Moving average over about two sweeps.
+        self._batch_size_exponent = 1.0
         self._matrices = None if config.setting_without_outer_step else MatrixIndex(layout)
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
@@ -58,6 +59,7 @@ class ContributionWeighting:
         if agreements:
             rate = plan.count / self._num_parameters / 2
             self._agreement += rate * (sum(agreements) / len(agreements) - self._agreement)
+            self._batch_size_exponent = float(np.interp(self._agreement, BATCH_SIZE_AGREEMENT, (1, 0)))
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent work, leaving out workers whose updates are being discarded."""
@@ -131,8 +133,8 @@ class ContributionWeighting:
 
     def _step_worth(self, name: str) -> float:
         """Return the work in one of the worker's steps, as far as more samples make a step better."""
-        exponent = 1.0 if self._splits_work else np.interp(self._agreement, BATCH_SIZE_AGREEMENT, (1, 0))
-        return math.pow(self.work.step_size(name), exponent)
+        size = self.work.step_size(name)
+        return size if self._splits_work else math.pow(size, self._batch_size_exponent)
 
     def _plan_outer_step(self, plan: RoundPlan, bucket: Bucket, contributors: Collection[str]) -> OuterStep | None:
         """Return the outer step for a bucket. Final rounds have none, because no training could correct its errors."""

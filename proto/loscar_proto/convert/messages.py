@@ -7,8 +7,7 @@ once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -73,8 +72,10 @@ def decode_worker_message(data: bytes) -> m.WorkerMessage:
         MalformedMessageError: The message is invalid.
         VersionMismatchError: The message is a `Hello` of another protocol version.
     """
-    with _reporting_malformed_input():
+    try:
         return _decode_body(pb.WorkerMessage.FromString(data), _WORKER_DECODERS)
+    except _DECODING_ERRORS as error:
+        raise _to_protocol_error(error) from None
 
 
 def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
@@ -143,11 +144,13 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
 
 def decode_server_messages(data: bytes) -> list[m.ServerMessage]:
     """Parse a serialized `ServerMessage` and those batched with it. Raises `MalformedMessageError` if invalid."""
-    with _reporting_malformed_input():
+    try:
         first = pb.ServerMessage.FromString(data)
         if any(other.batched for other in first.batched):
             raise MalformedMessageError("batched messages must not be nested")
         return [_decode_body(message, _SERVER_DECODERS) for message in (first, *first.batched)]
+    except _DECODING_ERRORS as error:
+        raise _to_protocol_error(error) from None
 
 
 def batch_server_messages(first: bytes, others: Sequence[bytes]) -> bytes:
@@ -234,17 +237,14 @@ _SERVER_DECODERS: dict[str, Callable[[Any], m.ServerMessage]] = _make_decoders(
 )
 
 
-@contextmanager
-def _reporting_malformed_input() -> Iterator[None]:
-    """Turn the errors of parsing and validation into `MalformedMessageError`."""
-    try:
-        yield
-    except DecodeError as error:
-        raise MalformedMessageError(f"not a protocol message: {error}") from None
-    except ProtocolError:
-        raise
-    except (LoscarError, ValueError, OverflowError) as error:
-        raise MalformedMessageError(f"malformed message: {error}") from None
+_DECODING_ERRORS = DecodeError, LoscarError, ValueError, OverflowError
+
+
+def _to_protocol_error(error: Exception) -> ProtocolError:
+    if isinstance(error, ProtocolError):
+        return error
+    problem = "not a protocol message" if isinstance(error, DecodeError) else "malformed message"
+    return MalformedMessageError(f"{problem}: {error}")
 
 
 def _decode_body(message: Any, decoders: dict[str, Callable[[Any], M]]) -> M:

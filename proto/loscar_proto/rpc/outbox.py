@@ -40,11 +40,8 @@ MIN_FRAGMENTS_PER_CALL = 8
 MAX_URGENT_MESSAGES = 64
 """Maximum number of queued heartbeats or heartbeat replies. The oldest is dropped first."""
 
-MAX_BATCHED_MESSAGE_BYTES = 4 << 10
-MAX_BATCH_BYTES = 128 << 10
-"""The server appends messages of up to `MAX_BATCHED_MESSAGE_BYTES` to the preceding one, up to this total size. Copying
-them is cheaper than sending them separately.
-"""
+MAX_BATCH_BYTES = 256 << 10
+"""The server combines queued messages up to this total size. Copying them is cheaper than sending them separately."""
 
 COMPRESS_BELOW_BYTES_PER_S = 60e6
 """Snapshots are compressed on connections slower than this. At this rate, compression uses a third of a CPU core."""
@@ -222,7 +219,7 @@ class Outbox:
         while self._unconfirmed and self._unconfirmed_start + len(self._unconfirmed[0].data) <= receipt.received_bytes:
             self._unconfirmed_start += len(self._unconfirmed.popleft().data)
         self._window_blocked_s = None
-        self._wake.set()
+        self.flush()
         return min(receipt.received_bytes, self._data_end) // MIN_RECEIPT_BYTES > earlier_bytes // MIN_RECEIPT_BYTES
 
     def resume(self, acked_bytes: int) -> bool:
@@ -247,12 +244,15 @@ class Outbox:
         self._begin_call(acked_bytes, self.receipts.received_bytes)
         return has_advanced
 
-    def put(self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None) -> None:
+    def put(
+        self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None, flush: bool = True
+    ) -> None:
         """Queue a message. Does nothing if the outbox is closing.
 
         Args:
             urgent: Whether to send it ahead of all messages that are not urgent.
             round_: Round that the message belongs to, so that `discard_through_round` can drop it.
+            flush: Whether to send it at once. Otherwise it may wait for the next message or for `flush`.
         """
         if self.closing:
             return
@@ -263,7 +263,13 @@ class Outbox:
         else:
             self._data.append(_QueuedMessage(round_, payload))
         self.queued_bytes += len(payload)
-        self._wake.set()
+        if flush:
+            self.flush()
+
+    def flush(self) -> None:
+        """Wake the writer if a message is queued."""
+        if self._urgent or self._has_data:
+            self._wake.set()
 
     def discard_through_round(self, round_: float) -> None:
         """Drop the queued messages of all rounds up to `round_`, so that they do not delay the next round.
@@ -318,12 +324,12 @@ class Outbox:
         size = len(queued)
         if self.batch_messages is not None:
             batch = []
-            while self._data and isinstance(small := self._data[0].payload, bytes):
-                if len(small) > MAX_BATCHED_MESSAGE_BYTES or size + len(small) > MAX_BATCH_BYTES:
+            while self._data and isinstance(following := self._data[0].payload, bytes):
+                if size + len(following) > MAX_BATCH_BYTES:
                     break
-                batch.append(small)
+                batch.append(following)
                 self._data.popleft()
-                size += len(small)
+                size += len(following)
             payload = self.batch_messages(payload, tuple(batch)) if batch else payload
         self.queued_bytes += len(payload) - size
         return _Piece(payload, round_)

@@ -91,7 +91,7 @@ def tune_malloc_for_server() -> None:
     would cause page faults for every received bucket, so both are set.
     """
     _call_libc("mallopt", M_MMAP_THRESHOLD, 1 << 22)
-    _call_libc("mallopt", M_TRIM_THRESHOLD, 1 << 22)
+    _call_libc("mallopt", M_TRIM_THRESHOLD, 1 << 25)
 
 
 def tune_malloc_for_training() -> None:

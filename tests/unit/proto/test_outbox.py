@@ -11,7 +11,6 @@ import pytest
 from loscar_core.errors import MalformedMessageError
 from loscar_proto.rpc.outbox import (
     MAX_BATCH_BYTES,
-    MAX_BATCHED_MESSAGE_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_URGENT_MESSAGES,
     MIN_MESSAGE_BYTES,
@@ -184,7 +183,7 @@ def _join(first: bytes, others: Sequence[bytes]) -> bytes:
 
 
 def test_small_messages_are_batched_with_preceding_message() -> None:
-    large = b"x" * (MAX_BATCHED_MESSAGE_BYTES + 1)
+    large = b"x" * (MAX_BATCH_BYTES // 2)
 
     def fill(outbox: Outbox) -> None:
         outbox.batch_messages = _join
@@ -205,11 +204,11 @@ def test_large_message_is_written_without_copy() -> None:
         outbox.batch_messages = _join
         outbox.put(large)
         for _ in range(50):
-            outbox.put(bytes(MAX_BATCHED_MESSAGE_BYTES))
+            outbox.put(bytes(MAX_BATCH_BYTES // 32))
 
     first, *others = _written(fill)
     assert first is large
-    assert len(others) == 2, "batches of 31 and 19 messages"
+    assert len(others) == 2, "batches of 32 and 18 messages"
     assert all(len(other) <= MAX_BATCH_BYTES + 50 for other in others)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,6 +12,13 @@ import numpy as np
 import pytest
 from processes import Processes, Server
 from raw_client import ManualWorker, RawStream, make_engine
+
+from loscar_core.protocol.messages import AggregateChunk, LogMessage
+from loscar_core.server.effects import SendToPeers
+from loscar_core.server.membership.member import CallerIdentity
+from loscar_proto.convert.messages import batch_server_messages, decode_server_messages
+from loscar_proto.rpc.outbox import Outbox
+from loscar_server import worker_streams
 
 
 @pytest.fixture
@@ -45,3 +53,24 @@ def test_commit_is_batched_with_aggregate(server: Server) -> None:
         assert len(set(one)) == 6
         assert max(first.batch_sizes) > 1
         assert max(second.batch_sizes) > 1
+
+
+@pytest.mark.parametrize(("delay_s", "successors"), [(1e3, [LogMessage("next")]), (1e-3, [])])
+def test_small_aggregate_waits_for_the_next_message_or_its_timer(
+    delay_s: float, successors: list[LogMessage], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker_streams, "BATCH_DELAY_PER_STREAM_S", delay_s)
+    messages = [AggregateChunk(1, 0, bytes(50_000)), *successors]
+
+    async def main() -> None:
+        table, outbox, written = worker_streams.StreamTable(), Outbox(), asyncio.Queue[bytes]()
+        outbox.batch_messages = batch_server_messages
+        stream = table.add(CallerIdentity(), outbox, is_resumable=False)
+        writer = asyncio.create_task(outbox.write_all(written.put, table.count_sent, lambda: None))
+        for message in messages:
+            await asyncio.sleep(0)  # The writer runs until it waits.
+            table.send(SendToPeers((stream.peer,), message))
+        assert decode_server_messages(await written.get()) == messages
+        writer.cancel()
+
+    asyncio.run(main())
