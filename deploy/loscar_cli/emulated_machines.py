@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from argparse import Namespace
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from loscar_cli.options import parse_int, parse_slowdowns, split_per_worker
+from loscar_cli.options import parse_int, parse_slowdowns, split_per_worker, to_flag
 
 if TYPE_CHECKING:
     from loscar_netem.link_spec import LinkSpec
@@ -20,6 +20,8 @@ class EmulatedMachines:
         slowdown: Factors, at least 1, by which the workers' steps are slowed down.
         devices: PyTorch device names, or "auto".
         batch_sizes: Samples per batch, or None to use the task's batch size.
+        schedules: Each worker's own `local_steps` and `overlap_steps`, as far as the options give one per worker.
+        server_args: The options, with only the largest count of each such list.
     """
 
     count: int
@@ -27,6 +29,8 @@ class EmulatedMachines:
     slowdown: tuple[float, ...]
     devices: tuple[str, ...]
     batch_sizes: tuple[int, ...] | None
+    schedules: tuple[dict[str, Any], ...]
+    server_args: Namespace
 
 
 def read_machines(args: Namespace) -> EmulatedMachines:
@@ -44,10 +48,17 @@ def read_machines(args: Namespace) -> EmulatedMachines:
     count = parse_int("--workers", args.workers, 1)
     args.slowdown = args.slowdown or ("1,1,1,2" if count == 4 else "1")
     sizes = None if args.batch_size is None else split_per_worker("--batch-size", args.batch_size, count)
+    step_counts = {
+        name: [parse_int(to_flag(name), item) for item in split_per_worker(to_flag(name), text, count)]
+        for name in ("local_steps", "overlap_steps")
+        if "," in (text := getattr(args, name) or "")
+    }
     return EmulatedMachines(
         count,
         parse_links(args.link, count),
         tuple(parse_slowdowns(args.slowdown, count)),
         tuple(split_per_worker("--device", args.device, count)),
         None if sizes is None else tuple(parse_int("--batch-size", text, 1) for text in sizes),
+        tuple({name: counts[index] for name, counts in step_counts.items()} for index in range(count)),
+        Namespace(**vars(args) | {name: str(max(counts)) for name, counts in step_counts.items()}),
     )

@@ -1,94 +1,95 @@
-"""Measures the speedup of a fleet over its fastest machine, from the test losses of one run of each."""
+"""Compares training runs by their test losses, in one table and one chart."""
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from loscar_cli.monitor.status_text import NO_VALUE, format_field
 from loscar_cli.run_dir.reader import LossPoint, read_loss_curve
-from loscar_cli.run_dir.summary import format_test_result
-from loscar_core.errors import DivergedError
-from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
+from loscar_lab.output import format_table, open_chart
+
+BASELINE = "alone"
+"""Name of the run in which the fastest machine trains without the others."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """The result of one finished run.
+    """The result of one run. Only `method` is set if the run has diverged.
 
     Attributes:
-        seconds: Run time, which is virtual in a simulation.
         loss, accuracy: Test metrics of the final model. The accuracy is None for a regression task.
+        idle_fraction: The largest fraction of the run time for which a worker has waited.
+        bytes_up: Payload that all workers have sent.
         curve: The test losses during the run, followed by that of the final model.
     """
 
-    directory: str
-    seconds: float
-    loss: float
-    accuracy: float | None
-    curve: list[LossPoint]
+    method: str
+    loss: float | None = None
+    accuracy: float | None = None
+    idle_fraction: float | None = None
+    bytes_up: int | None = None
+    curve: list[LossPoint] = field(default_factory=list)
 
     @classmethod
-    def from_summary(cls, directory: Path, summary: dict[str, Any]) -> RunResult:
-        """Combine a run's summary with its evaluations. Raise DivergedError if the final loss is not finite."""
+    def from_summary(cls, method: str, directory: Path, summary: dict[str, Any]) -> RunResult:
+        """Combine a run's summary with the evaluations in its directory."""
         seconds = summary["wall_seconds"] if "wall_seconds" in summary else summary["virtual_seconds"]
-        loss = summary["loss"]
-        if not math.isfinite(loss):
-            raise DivergedError(f"the final model in {directory} has the test loss {loss}")
-        curve = [*read_loss_curve(directory), LossPoint(seconds, loss)]
-        return cls(str(directory), seconds, loss, summary["accuracy"], curve)
+        return cls(
+            method,
+            summary["loss"],
+            summary["accuracy"],
+            idle_fraction=max(filter(None, summary["idle_fraction"]), default=0.0),
+            bytes_up=None if method == BASELINE else sum(summary["bytes_up"]),
+            curve=[*read_loss_curve(directory), LossPoint(seconds, summary["loss"])],
+        )
 
-    def seconds_to(self, loss: float) -> float:
-        """Return when the curve first falls to `loss`, interpolated linearly. The curve must reach it."""
-        if self.curve[0].loss <= loss:
+    def seconds_to(self, loss: float) -> float | None:
+        """Return when the curve first falls to `loss`, interpolated linearly, or None if it never does."""
+        if self.curve and self.curve[0].loss <= loss:
             return self.curve[0].elapsed_s
-        before, after = next((before, after) for before, after in pairwise(self.curve) if after.loss <= loss)
-        fraction = (before.loss - loss) / (before.loss - after.loss)
-        return before.elapsed_s + fraction * (after.elapsed_s - before.elapsed_s)
+        for before, after in pairwise(self.curve):
+            if after.loss <= loss:
+                fraction = (before.loss - loss) / (before.loss - after.loss)
+                return before.elapsed_s + fraction * (after.elapsed_s - before.elapsed_s)
+        return None
+
+    def speedup_over(self, baseline: RunResult, loss: float) -> float | None:
+        """Return how many times as fast as `baseline` this run reaches `loss`, or None unless both reach it."""
+        seconds, baseline_s = self.seconds_to(loss), baseline.seconds_to(loss)
+        return baseline_s / seconds if seconds and baseline_s else None
 
 
-@dataclass(frozen=True, slots=True)
-class Comparison:
-    """The result of `loscar compare`.
-
-    Attributes:
-        common_loss: The target loss if both runs reach it, and otherwise the lowest test loss that both reach.
-        fleet_seconds, alone_seconds: Run times until `common_loss` is reached.
-        speedup: `alone_seconds` divided by `fleet_seconds`.
-    """
-
-    fleet: RunResult
-    alone: RunResult
-    target_loss: float | None
-    common_loss: float
-    fleet_seconds: float
-    alone_seconds: float
-    speedup: float
+def find_common_loss(runs: Sequence[RunResult]) -> float:
+    """Return the lowest test loss that all runs reach, apart from those that have diverged."""
+    return max(min(point.loss for point in run.curve) for run in runs if run.curve)
 
 
-def compare_runs(fleet: RunResult, alone: RunResult, target_loss: float | None) -> Comparison:
-    common_loss = max(min(point.loss for point in run.curve) for run in (fleet, alone))
-    if target_loss is not None:
-        common_loss = max(common_loss, target_loss)
-    fleet_s = fleet.seconds_to(common_loss)
-    alone_s = alone.seconds_to(common_loss)
-    return Comparison(fleet, alone, target_loss, common_loss, fleet_s, alone_s, speedup=alone_s / fleet_s)
+def format_comparison(runs: Sequence[RunResult], level: float) -> str:
+    """Format one row per run, with its time to the loss `level`. The last run is the baseline."""
+    rows = []
+    for run in runs:
+        seconds, speedup = run.seconds_to(level), run.speedup_over(runs[-1], level)
+        row = {
+            "method": run.method,
+            "test loss": "diverged" if run.loss is None else f"{run.loss:.4f}",
+            "accuracy": NO_VALUE if run.accuracy is None else f"{run.accuracy:.1%}",
+            f"time to loss {level:.3g}": "not reached" if seconds is None else f"{seconds:.1f} s",
+            "speedup": NO_VALUE if speedup is None else f"{speedup:.2f}×",
+            "idle": format_field("idle_fraction", run.idle_fraction),
+            "sent": format_field("bytes_up", run.bytes_up),
+        }
+        rows.append(row)
+    return format_table(rows, ["method"])
 
 
-def format_comparison(comparison: Comparison) -> str:
-    level = f"test loss {comparison.common_loss:.4g}"
-    lines = []
-    if comparison.target_loss is not None and comparison.common_loss > comparison.target_loss:
-        lines.append(f"target loss {comparison.target_loss:g} NOT reached by both runs; they are compared at {level}")
-    for label, run, seconds in (
-        ("fleet", comparison.fleet, comparison.fleet_seconds),
-        ("alone", comparison.alone, comparison.alone_seconds),
-    ):
-        final = format_test_result({"loss": run.loss, "accuracy": run.accuracy})
-        lines.append(f"{label}: {level} after {seconds:.2f} s; final model after {run.seconds:.1f} s: {final}")
-    advice = "; more machines do not help here" if comparison.speedup < MIN_USEFUL_SPEEDUP else ""
-    lines.append(f"the fleet is {comparison.speedup:.2f}× as fast as its fastest machine alone{advice}")
-    lines.append(f"the run directories are {comparison.fleet.directory} and {comparison.alone.directory}")
-    return "\n".join(lines)
+def draw_comparison(runs: Sequence[RunResult], title: str, path: Path) -> None:
+    with open_chart(path, title) as (axes,):
+        for run in runs:
+            times, losses = [point.elapsed_s for point in run.curve], [point.loss for point in run.curve]
+            label = run.method if run.curve else f"{run.method} (diverged)"
+            axes.plot(times, losses, "k--" if run.method == BASELINE else "-", label=label)
+        axes.set(xlabel="run time (s)", ylabel="test loss", yscale="log" if axes.dataLim.ymin > 0 else "linear")

@@ -34,7 +34,7 @@ class MixVrSchedule(StrEnum):
     """How MixVR's averaging weight γ, its momentum parameter β and its step size depend on the step number t."""
 
     THEORY = "theory"
-    """β = 1/t, γ = 2/(t + 2), and the step size is η t."""
+    """β = 1/t, γ = 2/(t + 2), and the step size is η t. The steps grow, so η must be far smaller than for SGD."""
     FIXED = "fixed"
     """β, γ and the step size η are constant, as in the paper's experiments."""
 
@@ -60,9 +60,9 @@ class MixVr(Method):
 
     budget: int = 16
     sync_fraction: float = 0.1
-    schedule: MixVrSchedule = MixVrSchedule.THEORY
-    gamma: float = 0.95
-    beta: float = 0.1
+    schedule: MixVrSchedule = MixVrSchedule.FIXED
+    gamma: float = 0.1
+    beta: float = 0.9
 
     def __post_init__(self) -> None:
         if not 0 < self.sync_fraction < 1:

@@ -70,7 +70,7 @@ def run_config(text: str, **values: object) -> RunConfig:
 
 
 def test_step_coefficients_follow_the_schedule() -> None:
-    theory = MixVr()
+    theory = MixVr(schedule=MixVrSchedule.THEORY)
     assert theory.step_coefficients(1) == (1.0, 2 / 3, 1.0)
     assert theory.step_coefficients(8) == (8.0, 0.2, 0.125)
     fixed = MixVr(schedule=MixVrSchedule.FIXED, gamma=0.9, beta=0.2)
@@ -99,7 +99,10 @@ def test_single_worker_without_noise_finds_the_minimum() -> None:
 
 @pytest.mark.parametrize(
     ("text", "lr"),
-    [("mixvr:budget=5,sync_fraction=0.3", 0.001), ("mixvr:budget=4,schedule=fixed,gamma=0.8,beta=0.3", 0.1)],
+    [
+        ("mixvr:budget=5,sync_fraction=0.3,schedule=theory", 0.001),
+        ("mixvr:budget=4,schedule=fixed,gamma=0.8,beta=0.3", 0.1),
+    ],
 )
 def test_simulated_iterates_match_the_reference(text: str, lr: float) -> None:
     """The workers differ in speed, so the slowest one is the last in every round."""

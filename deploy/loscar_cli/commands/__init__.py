@@ -116,8 +116,9 @@ COMMAND_GROUPS = {
             examples=("loscar run --workers 2 --duration 1m --link rtt=50ms,rate=20mbit",),
         ),
         "compare": Command(
-            "measure how much faster a fleet trains than its fastest machine",
+            "compare training methods with each other and with one machine",
             main_options=(
+                "--method",
                 "--task",
                 "--workers",
                 "--slowdown",
@@ -127,7 +128,7 @@ COMMAND_GROUPS = {
                 "--simulate",
                 "--output",
             ),
-            examples=("loscar compare --simulate --workers 4 --slowdown 1,1,2,4",),
+            examples=("loscar compare --simulate --method paper,dppf --slowdown 1,1,2,4",),
         ),
         "report": Command(
             "save the dashboard of a recorded run as an HTML file",

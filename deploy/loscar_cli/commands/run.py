@@ -31,10 +31,12 @@ def run(args: Namespace) -> int:
     with exit_on_interrupt():
         require_torch()
         from loscar_cli.launch.local import execute_run
+        from loscar_cli.run_dir.saved_model import check_final_loss
 
     summary = execute_run(prepare_run(args))
     if args.json:
         print_json(summary)
+    check_final_loss(summary, args.task, args.data_dir)
     return 0
 
 
@@ -72,12 +74,13 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
     from loscar_netem.link_spec import LinkSpec
 
     machines = read_machines(args)
-    config = options.read_run_config(args)
+    config = options.read_run_config(machines.server_args)
     shared = options.read_dataclass_options(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
     shared |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1}
     workers = tuple(
         WorkerOptions(
             **shared,
+            **machines.schedules[i],
             name=f"w{i}",
             slot=i,
             slowdown=machines.slowdown[i],
@@ -86,7 +89,10 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
         )
         for i in range(machines.count)
     )
-    server = {**options.explicit_options(RunConfig, args), **options.to_settings(options.read_server_limits(args))}
+    server = {
+        **options.explicit_options(RunConfig, machines.server_args),
+        **options.to_settings(options.read_server_limits(args)),
+    }
     links = None if all(link == LinkSpec() for link in machines.links) else machines.links
     return LocalRunConfig(
         args, config, server, workers, links, options.read_target_loss(args), options.read_eval_every(args)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
-from loscar_core.errors import ConfigError, DataMissingError
+from loscar_core.errors import ConfigError, DataMissingError, DivergedError
 
 if TYPE_CHECKING:
     from torch import nn
+
+DIVERGED_LOSS_FACTOR = 10.0
+"""A run has diverged if its final test loss is this many times that of the untrained model."""
 
 
 def load_model(path: Path, module: nn.Module) -> None:
@@ -51,3 +54,13 @@ def evaluate_model(path: Path, task_spec: str, data_dir: Path | None) -> dict[st
     load_model(path, model)
     result = task.evaluate(model)
     return {"loss": result.loss, "accuracy": result.accuracy}
+
+
+def check_final_loss(summary: dict[str, Any], task_spec: str, data_dir: Path | None) -> None:
+    """Raise DivergedError if the test loss in a run's summary is NaN, or far above that of the untrained model."""
+    from loscar.tasks import load_task
+
+    task = load_task(task_spec, data_dir)
+    initial, final = task.evaluate(task.make_model(summary["seed"])).loss, summary["loss"]
+    if final is not None and not final <= DIVERGED_LOSS_FACTOR * abs(initial):
+        raise DivergedError(f"the test loss has risen from {initial:.4g} to {final:.4g}").with_hint("lower --lr")

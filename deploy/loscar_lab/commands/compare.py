@@ -1,12 +1,12 @@
-"""`loscar compare`: trains a task on a fleet of emulated machines, and then on the fastest of them alone."""
+"""`loscar compare`: trains a task with several methods on emulated machines, and on the fastest of them alone."""
 
 from __future__ import annotations
 
-import sys
+import logging
+import re
 import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,57 +15,98 @@ from loscar_cli.commands.run import prepare_run
 from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import InterruptedRunError
+from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.commands.simulate import simulation_plan
+from loscar_lab.output import can_draw_charts
 from loscar_proto.system import require_unix
+from loscar_proto.system.atomic_files import write_json
+from loscar_proto.system.plugins import load_method
 
 if TYPE_CHECKING:
     from loscar_lab.comparison import RunResult
 
+log = logging.getLogger("loscar")
+
+_PAPER = {"method": "loscar", "aggregation": "mean", "selection": "random", "density": "0.3", "wire_dtype": "float32"}
+PRESETS = {"paper": _PAPER, "overwrite": {**_PAPER, "merge": "overwrite"}}
+"""The settings of LOSCAR-SGD as in arXiv 2605.20866, and of that paper's baseline without the delay correction."""
+
 
 def add_arguments(parser: ArgumentParser) -> None:
+    text = "methods to compare: paper, overwrite, or any --method of `loscar run`"
+    parser.add_argument(
+        "--method", metavar="NAME[,…]", default="loscar,paper,overwrite,local-sgd,dppf,mixvr", help=text
+    )
     text = "simulate under a virtual clock instead of real processes"
     parser.add_argument("--simulate", action="store_true", help=text)
-    text = "directory for the run directories `fleet` and `alone` (default: a new one under runs/)"
+    text = "directory for the chart, the results and the runs (default: a new one under runs/)"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
-    options.add_json_option(parser, "print the results as JSON, progress on standard error")
+    options.add_json_option(parser, "print the results as JSON")
     options.add_emulated_worker_options(parser, eval_every="1")
     options.add_task_options(parser, per_worker=True)
-    options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
+    options.add_run_config(parser, "method", "merge", *options.SERVER_ONLY_OPTIONS)
 
 
 def run(args: Namespace) -> int:
     if not args.simulate:
         require_unix("`loscar compare` without --simulate")
     require_torch()
-    from loscar_lab.comparison import compare_runs, format_comparison
+    from loscar_lab.comparison import BASELINE, draw_comparison, find_common_loss, format_comparison
 
     output = args.output or Path("runs") / time.strftime("%Y%m%d-%H%M%S-compare")
-    fleet_args = _fleet_options(args, output / "fleet")
-    fleet = _train("the fleet", fleet_args, simulate=args.simulate)
-    alone_args = fastest_machine_options(fleet_args, fleet, output / "alone")
-    alone = _train("the fastest machine alone", alone_args, simulate=args.simulate)
-    comparison = compare_runs(fleet, alone, options.read_target_loss(args))
+    names = re.split(r",(?!\s*[\w-]+=)", args.method.replace(" ", ""))  # Commas also separate a method's options.
+    plans = {name: _method_options(name, args, output) for name in names}
+    runs = [_train(name, plan, simulate=args.simulate) for name, plan in plans.items()]
+    finished = [run for run in runs if run.curve]
+    if not finished:
+        raise DivergedError("training has diverged with every method")
+    alone_args = fastest_machine_options(plans[finished[0].method], finished[0], output / BASELINE)
+    runs.append(_train(BASELINE, alone_args, simulate=args.simulate))
+
+    level = find_common_loss(runs) if (target := options.read_target_loss(args)) is None else target
+    rows = [
+        asdict(run) | {"seconds": run.seconds_to(level), "speedup": run.speedup_over(runs[-1], level)} for run in runs
+    ]
+    result = {"compared_loss": level, "runs": rows}
+    write_json(output / "comparison.json", result)
+    if can_draw_charts():
+        title = f"{args.task}, {args.workers} {'simulated ' if args.simulate else ''}workers, link: {args.link}"
+        draw_comparison(runs, title, output / "comparison.png")
     if args.json:
-        print_json(asdict(comparison))
+        print_json(result)
     else:
-        print(f"\n{format_comparison(comparison)}")
+        print(format_comparison(runs, level), f"Chart and reports: {output}", sep="\n")
+    if diverged := [run.method for run in runs if not run.curve]:
+        raise DivergedError(f"training has diverged with {', '.join(diverged)}")
     return 0
 
 
-def _fleet_options(args: Namespace, output: Path) -> Namespace:
-    """Return `args` as the options of `loscar simulate` or `loscar run`, so that config.toml can repeat the run."""
-    values = {name: value for name, value in vars(args).items() if name != "simulate"}
-    values |= {"churn": "0", "keep_models": False} if args.simulate else {"dashboard": None, "report_to": None}
-    return Namespace(**{**values, "output": output})
+def _method_options(name: str, args: Namespace, output: Path) -> Namespace:
+    """Return the validated options of `loscar simulate` or `loscar run` that train with one method."""
+    preset = PRESETS.get(name, {"method": name})
+    try:
+        fixed = load_method(preset["method"]).fixed
+    except ConfigError as error:
+        raise error.with_hint(f"correct --method, which here also accepts {' and '.join(PRESETS)}") from None
+    given = options.explicit_options(RunConfig, args)
+    values = vars(args) | preset | given | {"method": preset["method"], "json": True}
+    for option, field, _ in iter_options(RunConfig):
+        if option in given and field.name in fixed:
+            log.warning("%s does not apply to %s, which defines this setting", options.to_flag(option), name)
+            values[option] = None
+    values |= {"churn": "0", "keep_models": False} if values.pop("simulate") else {"dashboard": None, "report_to": None}
+    plan = Namespace(**values | {"output": output / re.sub(r"[^\w.=-]", "_", name)})
+    options.read_run_config(read_machines(plan).server_args)
+    return plan
 
 
 def fastest_machine_options(fleet_args: Namespace, fleet: RunResult, output: Path) -> Namespace:
     """Return the options of a run in which the fleet's fastest machine trains on all data, as without LOSCAR."""
     machines = read_machines(fleet_args)
     fastest = machines.slowdown.index(min(machines.slowdown))
+    seconds = fleet.curve[-1].elapsed_s
     values = vars(fleet_args) | {name: None for name, _, _ in iter_options(RunConfig)}
     values |= {
         "output": output,
@@ -75,7 +116,7 @@ def fastest_machine_options(fleet_args: Namespace, fleet: RunResult, output: Pat
         "batch_size": None if machines.batch_sizes is None else str(machines.batch_sizes[fastest]),
         "partition": "iid",
         "seed": fleet_args.seed,
-        "duration": fleet_args.duration or f"{fleet.seconds}s",  # A number of rounds means nothing to one machine.
+        "duration": fleet_args.duration or f"{seconds}s",  # A number of rounds means nothing to one machine.
         # With these settings a round only copies the worker's model to the server, where it is evaluated.
         "link": "none",
         "density": "1",
@@ -83,20 +124,27 @@ def fastest_machine_options(fleet_args: Namespace, fleet: RunResult, output: Pat
         "aggregation": "mean",
         "outer_step": "off",
         # Evaluate as often as in the fleet's run, because more evaluations of a noisy loss reach a level earlier.
-        "sync_interval": f"{fleet.seconds / len(fleet.curve)}s",
+        "sync_interval": f"{seconds / len(fleet.curve)}s",
         "eval_every": "1",
     }
     return Namespace(**values)
 
 
-def _train(label: str, args: Namespace, *, simulate: bool) -> RunResult:
+def _train(name: str, args: Namespace, *, simulate: bool) -> RunResult:
     from loscar_cli.launch.local import execute_run
+    from loscar_cli.run_dir.report import write_report
+    from loscar_cli.run_dir.saved_model import check_final_loss
     from loscar_lab.comparison import RunResult
     from loscar_lab.simulator.simulator import execute
 
-    train = partial(execute, simulation_plan(args), args) if simulate else partial(execute_run, prepare_run(args))
-    print(f"training on {label}", file=sys.stderr if args.json else sys.stdout, flush=True)
-    summary = train()
-    if summary["stopped"] == "interrupted":
-        raise InterruptedRunError(f"interrupted while training on {label}")
-    return RunResult.from_summary(args.output, summary)
+    log.info("training: %s", name)
+    try:
+        summary = execute(simulation_plan(args), args) if simulate else execute_run(prepare_run(args))
+        if summary["stopped"] == "interrupted":
+            raise InterruptedRunError(f"interrupted while training with {name}")
+        write_report(args.output)
+        check_final_loss(summary, args.task, args.data_dir)
+    except DivergedError as error:
+        log.error("%s: %s", name, error)
+        return RunResult(name)
+    return RunResult.from_summary(name, args.output, summary)

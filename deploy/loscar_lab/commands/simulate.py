@@ -32,11 +32,13 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     with exit_on_interrupt():
         require_torch()
+        from loscar_cli.run_dir.saved_model import check_final_loss
         from loscar_cli.run_dir.summary import format_outcome, format_test_result
         from loscar_lab.simulator.simulator import execute
 
     plan = simulation_plan(args)
     summary = execute(plan, args)
+    check_final_loss(summary, args.task, args.data_dir)
     if args.json:
         print_json(summary)
         return 0
@@ -59,7 +61,7 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
     if args.keep_models and args.output is None:
         raise ConfigError("--keep-models needs --output")
     machines = read_machines(args)
-    config = options.read_run_config(args)
+    config = options.read_run_config(machines.server_args)
     target_loss = options.read_target_loss(args)
     worker_options = options.read_dataclass_options(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
 
@@ -84,6 +86,7 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
         target_loss=target_loss,
         churn=WorkerChurn(options.parse_float("--churn", args.churn)),
         batch_sizes=batch_sizes,
+        schedules=machines.schedules,
         devices=None if set(machines.devices) == {"cpu"} else machines.devices,
         eval_every=options.read_eval_every(args),
         keep_models=args.keep_models,

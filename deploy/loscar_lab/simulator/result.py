@@ -55,6 +55,7 @@ class SimulationPlan:
         limits: The server's limits. None selects defaults that wait for all workers.
         max_virtual_s: Virtual time after which the simulation fails.
         batch_sizes: Batch size of each worker. None uses the task's batch size.
+        schedules: Arguments of `SyncScheduleOverrides` for each worker. None uses the run's schedule.
         devices: Device of each worker. None uses the CPU.
         payload_scale: Factor on the bytes and the CPU time of the model's values. Above 1, a small model stands in for
             a large one.
@@ -74,6 +75,7 @@ class SimulationPlan:
     limits: ServerLimits | None = None
     max_virtual_s: float = 1e6
     batch_sizes: tuple[int, ...] | None = None
+    schedules: tuple[dict[str, Any], ...] | None = None
     devices: tuple[str, ...] | None = None
     payload_scale: float = 1.0
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS

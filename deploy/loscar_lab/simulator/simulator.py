@@ -18,6 +18,7 @@ from typing import Any
 from loscar._runner.process import choose_device
 from loscar._runner.trainer import Trainer
 from loscar._sync.connection import may_retry
+from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
@@ -148,6 +149,7 @@ class Simulation:
             flat_model,
             engine,
             lambda message: self._network.send_to_server(self._workers[index], message),
+            SyncScheduleOverrides(**plan.schedules[index] if plan.schedules else {}),
             clock=lambda: self._events.now,
             call_later=self._events.call_later,
             hooks=SessionHooks(on_round=partial(self._record_round, index)),

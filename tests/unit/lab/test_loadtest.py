@@ -1,158 +1,176 @@
-"""Tests of `loscar loadtest` against real servers: its measurements and its option checks."""
+"""Tests of `loscar loadtest` against real servers: its measurements, its verdicts and its refusals."""
 
 from __future__ import annotations
 
 import json
-import re
 import signal
-import sys
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import pytest
-from processes import Process, Processes, status_of, token_flags, wait_until
+from processes import Process, Processes, status_of
+from torch import nn
 
-from loscar_cli.main import build_parser, main
-from loscar_core.errors import ConfigError
-from loscar_core.protocol.global_model_replica import state_checksum
+import loscar
+from loscar_cli.main import build_parser
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import ConfigError, LimitMissedError, RunMismatchError
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.status import RunStatus
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.report import format_capacity, format_result
-from loscar_lab.loadtest.runner import LoadTest, check_private_address
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.loadtest.runner import check_private_address
+from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
+from loscar_lab.loadtest.synthetic_worker import RoundSample
+from loscar_proto.system.processes import ProcessUsage
 
-pytestmark = pytest.mark.timeout(120)
-
-SMALL = ["--workers", "4", "--params", "20000", "--density", "0.05"]
-
-
-def loadtest(processes: Processes, *flags: str) -> Process:
-    return processes.loscar("loadtest", *SMALL, "--json", *flags)
+Start = Callable[..., Process]
 
 
-def result_of(process: Process) -> dict[str, Any]:
-    assert process.wait() == 0, process.err
-    result: dict[str, Any] = json.loads(process.out)
-    return result
+@pytest.fixture
+def loadtest(processes: Processes, tmp_path: Path) -> Start:
+    """Return a function that starts a short load test, whose results go to `tmp_path`."""
+    small = "--workers", "2,3", "--params", "40k", "--warm-up", "0", "--rounds", "5", "--output", str(tmp_path)
+    return lambda *flags: processes.loscar("loadtest", *small, *flags)
+
+
+def stages_of(process: Process) -> list[dict[str, Any]]:
+    assert process.wait(100) == 0, process.err
+    return json.loads(process.out)["stages"]
+
+
+def test_deployed_server_is_measured_with_its_own_settings(
+    loadtest: Start, processes: Processes, tmp_path: Path
+) -> None:
+    flags = "--min-workers", "2", "--density", "0.5", "--wire-dtype", "float32"
+    server = processes.server(*flags, "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path))
+    for link in ("20ms", "none"):  # The second test finds the run of the first.
+        process = loadtest(f"@{tmp_path}/join-url", "--json", "--link", link, "--limit", "1h")
+        stages = stages_of(process)
+        assert "rejects real workers" in process.err
+        assert [stage["workers"] for stage in stages] == [2, 3]
+        for stage in stages:
+            assert (stage["coordinates"], stage["wire_dtype"]) == (20_000, "float32")
+            rounds = stage["bytes_in_per_s"] * stage["seconds"] / (stage["workers"] * 4 * 20_000)
+            assert rounds == pytest.approx(stage["rounds"], abs=1.1)
+            assert stage["server_memory_bytes"] > 10e6
+    assert json.loads((tmp_path / "loadtest.json").read_text())["max_workers"] == 3
+    assert server.err.count("left: the load test has ended") == 6
+
+
+def test_missed_limit_shows_the_measurement_and_fails(loadtest: Start, tmp_path: Path) -> None:
+    process = loadtest("--link", "none;100ms", "--limit", "50ms")
+    assert process.wait() == LimitMissedError.exit_code, process.err
+    _, row, blank, *_ = process.out.splitlines()
+    assert (row.split()[0], blank) == ("2", "")
+    assert "10,000 int" in row, "the server tunes the rounds as in a real run"
+    assert (tmp_path / "loadtest.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_shards_receive_top_k_indices_and_values(loadtest: Start) -> None:
+    flags = "--selection", "topk", "--wire-dtype", "float32", "--shards", "2", "--server-link", "rate=1gbit"
+    *_, stage = stages_of(loadtest(*flags, "--rounds", "10", "--json"))
+    assert (stage["workers"], stage["coordinates"], stage["errors"]["rejections"]) == (3, 2000, 0)
+    assert stage["bytes_out_per_s"] > 2 * stage["bytes_in_per_s"], "an aggregate covers the indices of all workers"
+
+
+def test_server_with_a_real_run_is_refused_even_without_workers(loadtest: Start, processes: Processes) -> None:
+    server = processes.server("--min-workers", "1")
+    loscar.join(server.address, nn.Linear(2, 2)).close()
+    process = loadtest(server.address)
+    assert process.wait() == RunMismatchError.exit_code
+    assert "was not tested and is unchanged" in process.err
+    assert not status_of(server.address).rejections
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--min-workers 8", "--workers must begin with at least 8"),
+        ("--min-workers 2 --rounds 2", "run ended during the load test"),
+        ("--min-workers 2 --shard 0/2 --run-name a", "name all shards in order"),
+    ],
+)
+def test_unsuitable_server_is_explained(flags: str, message: str, loadtest: Start, processes: Processes) -> None:
+    process = loadtest(processes.server(*flags.split()).address)
+    assert process.wait() != 0
+    assert message in process.err
 
 
 @pytest.mark.slow
-def test_every_contribution_is_measured(processes: Processes) -> None:
-    result = result_of(loadtest(processes, "--rounds", "40"))
-    assert (result["workers"], result["coordinates"], result["rounds"]) == (4, 1000, 40)
-    # Every worker takes part in every round, but may be one round ahead or behind at either end of the measurement.
-    assert abs(result["contributions"] - 4 * 40) <= 2 * 4
-    assert 0 < result["round_ms"]["p50"] <= result["round_ms"]["p95"] <= result["round_ms"]["p99"]
-    assert result["model_bytes"] == 80_000
-    assert result["server_peak_bytes"] > result["model_bytes"]
-    assert result["server_cpu_ms_per_contribution"] > 0
-    lines = format_result(result)
-    assert lines[0] == "4 workers, 1,000 of 20,000 coordinates per round, link none"
-    assert lines[1].startswith("40 rounds in ")
-    assert len(lines) == 4
+def test_worker_behind_a_slow_link_counts_as_a_straggler(loadtest: Start) -> None:
+    (stage,) = stages_of(loadtest("--workers", "3", "--link", "none;none;2s", "--warm-up", "30s", "--json"))
+    assert (stage["stragglers"], stage["bottleneck"]) == (1, "link")
+    assert stage["round_s"]["p95"] >= 1.99
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("wire_dtype", "needs_numba"), [("float32", False), ("int4", True)])
-def test_server_loads_numba_only_for_packed_values(processes: Processes, wire_dtype: str, needs_numba: bool) -> None:
-    """Loading it takes about a second of CPU time, which a load test would attribute to its rounds."""
-    flags = "--min-workers", "1", "--density", "0.001", "--wire-dtype", wire_dtype
+def test_server_of_many_workers_loads_numba_only_for_packed_values(
+    wire_dtype: str, needs_numba: bool, loadtest: Start, processes: Processes
+) -> None:
+    flags = "--min-workers", "16", "--density", "0.001", "--wire-dtype", wire_dtype
     server = processes.server(*flags, program=("-X", "importtime", "-m", "loscar_cli"))
-    result_of(processes.loscar("loadtest", server.address, "--workers", "1", "--rounds", "20", "--json"))
+    stages_of(loadtest(server.address, "--workers", "16", "--params", "5M", "--json"))
     server.signal(signal.SIGTERM)
     server.wait()
     assert ("numba" in server.err) == needs_numba
 
 
-@pytest.mark.slow
-def test_link_delay_is_included_in_round_time(processes: Processes) -> None:
-    result = result_of(loadtest(processes, "--rounds", "5", "--link", "rtt=120ms"))
-    assert result["round_ms"]["p50"] >= 120
+def measure(server: RunStatus, generator_s: float, link: str = "none", num_stalled: int = 0) -> Stage:
+    """Return the result of ten rounds of one second and one megabyte each."""
+    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.RANGE, 1000, WireDtype.INT8)
+    workers: list[Any] = [SimpleNamespace(index=0, samples=10 * [RoundSample(plan, 1.0, 10**6, 10**6)])]
+    workers += num_stalled * [SimpleNamespace(index=1, samples=[])]
+    start = Counters(0.0, [RunStatus()], [ProcessUsage(0, 0, 0)], {})
+    end = Counters(10.0, [server], [ProcessUsage(generator_s, 0, 0)], {})
+    return measure_stage(LoadTestOptions(link=link), workers, start, end)
 
 
-def test_capacity_search_works_without_optional_packages(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("server", "generator_s", "link", "bottleneck"),
+    [
+        (RunStatus(cpu_s=9), 3, "none", "server"),
+        (RunStatus(cpu_s=1, cpu_wait_s=8), 2, "none", "server"),
+        (RunStatus(cpu_s=5), 9, "none", "load generator"),
+        (RunStatus(cpu_s=1), 1, "none", "link"),
+        (RunStatus(cpu_s=5), 5, "rate=9mbit", "link"),
+    ],
+)
+def test_bottleneck_is_the_largest_part_of_a_round(
+    server: RunStatus, generator_s: float, link: str, bottleneck: str
 ) -> None:
-    """The server's image has neither PyTorch nor psutil."""
-    for name in ("torch", "psutil"):
-        monkeypatch.setitem(sys.modules, name, None)
-    flags = ["--params", "20000", "--rounds", "5", "--link", "50ms", "--json"]
-    assert main(["loadtest", "--workers", "4,2", "--limit", "1h", *flags]) == 0
-    out, err = capsys.readouterr()
-    psutil_notice, *tests = err.splitlines()
-    assert "without psutil" in psutil_notice
-    assert [line.split(":")[0].strip() for line in tests] == ["2 workers", "4 workers"]
-    report = json.loads(out)
-    assert (report["limit_s"], report["max_workers"]) == (3600, 4)
-    assert [(t["workers"], t["rounds"]) for t in report["tests"]] == [(2, 5), (4, 5)]
+    assert measure(server, generator_s, link).bottleneck == bottleneck
 
 
-@pytest.mark.slow
-def test_clearly_exceeded_limit_stops_load_test_early(capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--params", "20000", "--rounds", "1000", "--link", "50ms", "--json"]
-    assert main(["loadtest", "--workers", "1,2", "--limit", "20ms", *flags]) == 0
-    (test,) = json.loads(capsys.readouterr().out)["tests"]
-    assert test["rounds"] == 10
-
-
-def test_format_capacity_reports_largest_count_within_limit() -> None:
-    def make_result(workers: int, p95: float, cpu: float = 0.1) -> dict[str, Any]:
-        return {"workers": workers, "round_ms": {"p95": p95}, "workers_cpu": cpu}
-
-    results = [make_result(8, 300), make_result(16, 900), make_result(32, 1100)]
-    link = LinkSpec.parse("200ms,20mbit")
-    assert format_capacity(results, LinkSpec.parse("200ms"), 1.0) == (
-        "up to 16 workers at 200 ms: 95 % of the rounds below 1 s"
-    )
-    assert format_capacity(results, LinkSpec(), 0.3) == "not even 8 workers: 95 % of the rounds below 300 ms"
-    assert format_capacity(results, LinkSpec(), 2.0) == (
-        "up to 32 workers: 95 % of the rounds below 2 s; more were not tried"
-    )
-    busy = format_capacity([*results, make_result(64, 5000, 1.0)], link, 1.0)
-    assert busy.startswith("up to 16 workers at rtt=200ms,rate=20mbit: 95 %")
-    assert "The synthetic workers kept 1.0 cores busy" in busy
-
-
-def test_existing_server_can_be_measured(processes: Processes) -> None:
-    token = token_flags("secret")
-    server = processes.server("--min-workers", "4", "--density", "0.05", "--wire-dtype", "int8", *token)
-    result = result_of(loadtest(processes, server.address, *token, "--rounds", "10"))
-    status = processes.loscar("status", "--json", server.address, *token)
-    assert result_of(status)["bytes_in"] > 1000 * result["contributions"], "zeros must be sent at full size"
-    assert result["rounds"] == 10
-    assert result["server_cpu_ms_per_contribution"] is None
-    wait_until(lambda: re.search(r"load-\S+ left(?!:)", server.err), "the workers leave cleanly")
-    server.end_run()
-    assert server.wait() == 0
-
-
-@pytest.mark.slow
-def test_run_that_ends_too_early_is_an_error(processes: Processes) -> None:
-    server = processes.server("--min-workers", "4", "--density", "0.05", "--rounds", "5", "--final-round", "none")
-    process = loadtest(processes, server.address, "--rounds", "50")
-    assert process.wait() == 20
-    assert "the run ended after 5 rounds, before enough were measured" in process.err
-    assert status_of(server.address).phase == "finished"
+def test_worker_without_a_round_misses_any_limit() -> None:
+    assert measure(RunStatus(), 1).meets(2.0)
+    assert not measure(RunStatus(), 1, num_stalled=1).meets(2.0)
 
 
 @pytest.mark.parametrize(
     ("flags", "reason"),
     [
-        (["--workers", "0"], "--workers"),
-        (["--workers", "8,x"], "--workers must be an integer, got 'x'"),
-        (["--limit", "0"], "--limit must be greater than 0, got '0'"),
-        (["--workers", "1,2", "127.0.0.1:1"], "each number needs a fresh server"),
-        (["--workers", "5000"], "--workers must be at most 1024, got '5000'"),
-        (["8.8.8.8:50051"], "8.8.8.8, a public address: load tests are limited to private networks"),
-        (["nowhere"], "expected HOST:PORT"),
-        (["--selection", "best"], "--selection must be one of"),
-        (["--selection", "topk"], "--selection topk: synthetic workers have no changes"),
-        (["--density", "x"], "--density"),
-        (["--link", "rtt=fast"], "rtt must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'fast'"),
-        (["--rounds", "0"], "--rounds"),
+        ("--workers 0", "--workers"),
+        ("--workers 8,x", "--workers must be an integer, got 'x'"),
+        ("--workers 5000", "--workers must be at most 1024, got '5000'"),
+        ("--workers 1 --link wan;4g", "at most one link for each"),
+        ("--limit 0", "--limit must be greater than 0, got '0'"),
+        ("127.0.0.1:1 --density 0.001", "--density cannot change a running server"),
+        ("127.0.0.1:1 --shards 2", "--shards cannot change a running server"),
+        ("8.8.8.8:50051", "8.8.8.8, a public address: a load test needs its join URL"),
+        ("nowhere", "expected HOST:PORT"),
+        ("--selection best", "--selection must be one of"),
+        ("--density x", "--density"),
+        ("--link rtt=fast", "rtt must be a duration"),
+        ("--rounds 0", "--rounds"),
+        ("--output /dev/null/results", "--output"),
     ],
 )
-def test_invalid_options_are_rejected(flags: list[str], reason: str) -> None:
-    arguments = build_parser().parse_args(["loadtest", *flags])
+def test_invalid_options_are_rejected(flags: str, reason: str) -> None:
+    arguments = build_parser("loadtest").parse_args(["loadtest", *flags.split()])
     with pytest.raises(ConfigError) as raised:
         arguments.handler(arguments)
     assert reason in str(raised.value)
@@ -164,10 +182,3 @@ def test_only_private_addresses_are_allowed() -> None:
     for address in ("1.1.1.1:1", "[2606:4700::1111]:1"):
         with pytest.raises(ConfigError, match="a public address"):
             check_private_address(address)
-
-
-def test_synthetic_replica_is_all_zeros() -> None:
-    zeros = np.zeros(5_000_000, np.float32)
-    test = LoadTest(LoadTestOptions(num_parameters=zeros.size))
-    assert test.digest == state_checksum(zeros, zeros[:0])
-    np.testing.assert_array_equal(test.zeros, zeros)

@@ -67,7 +67,7 @@ class MixVR(torch.optim.Optimizer):
         >>> def draw_batch():
         ...     inputs, targets = dataset[torch.randint(len(dataset), (8,))]
         ...     return lambda: loss_fn(model(inputs), targets)
-        >>> optimizer = MixVR(model, lr=0.001, minibatch=draw_batch)
+        >>> optimizer = MixVR(model, lr=0.01, minibatch=draw_batch)
         >>> with loscar.join(address, model) as session:
         ...     while optimizer.synchronize(session) and session.steps < 20:
         ...         session.step(loss=optimizer.step(draw_batch()))
