@@ -22,13 +22,11 @@ WINE_VENV := .venv-wine
 GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
-# Use Compose v2 if available, and otherwise docker-compose 1.29. COMPOSE_FILE can add overlays:
-# deploy/compose.yaml:deploy/…
+# Use Compose v2 if available, and otherwise docker-compose 1.29.
 COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
-up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: run test test-all test-extra lint bench docs proto up down release clean
+.PHONY: run test test-all test-extra lint bench docs proto up down up-kubernetes release clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
@@ -64,7 +62,7 @@ needs.integrations := $(VENV)/dev.stamp
 suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py reported_losses.py saving.py ranks.py shared_outputs.py) $(ARGS)
 
 needs.deployment := $(VENV)/test.stamp
-suite.deployment = $(BIN)/python -m pytest tests/deployment/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)
+suite.deployment = $(BIN)/python -m pytest tests/deployment/compose/test_make_up.py -m ci $(ARGS)
 
 needs.compose := $(VENV)/test.stamp
 suite.compose = $(BIN)/python -m pytest tests/deployment/compose $(ARGS)
@@ -126,7 +124,6 @@ BENCHMARKS := fuzz $(filter-out _%,$(basename $(notdir $(wildcard benchmarks/*/*
 BENCH_SCRIPT = $(wildcard benchmarks/*/$(NAME).py)
 bench.fuzz = $(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json
 bench.schedules = PYTHONPATH=tests/harness:tests/protocol $(BIN)/python $(BENCH_SCRIPT)
-bench.compose_load = PYTHONPATH=tests/deployment/compose $(BIN)/python $(BENCH_SCRIPT)
 bench.nat_tunnel = PYTHONPATH=tests/harness $(BIN)/python $(BENCH_SCRIPT)
 bench.skip_cost = $(PROGRAMS)/bin/python $(BENCH_SCRIPT)
 bench-needs.fuzz := $(VENV)/fuzz.stamp
@@ -146,16 +143,18 @@ release: test-all
 	$(BIN)/python -m twine check --strict dist/*
 	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deployment/test_packaging.py $(ARGS)
 
-# Run a server and workers in containers; see docs/guides/docker-compose.md. `make down ARGS=-v` also removes the
-# volumes. Custom images are neither built nor replaced.
-up: export LOSCAR_REVISION ?= $(shell git rev-parse HEAD 2>/dev/null)
-up: STOCK = $(strip $(if $(LOSCAR_SERVER_IMAGE),,server) $(if $(LOSCAR_WORKER_IMAGE),,worker))
+# Train in containers: make up LOSCAR_PROJECT=DIR LOSCAR_COMMAND="python train.py". See docs/guides/docker-compose.md.
 up:
-	$(if $(STOCK),$(COMPOSE) -f deploy/compose.images.yaml build $(STOCK))
-	$(COMPOSE) up --detach $(ARGS)
+	@deploy/up.sh $(ARGS)
 
+# This removes the containers of any of the Compose files, and needs none of their settings.
 down:
-	$(COMPOSE) down $(ARGS)
+	LOSCAR_PROJECT= $(COMPOSE) -f deploy/compose.yaml down --remove-orphans $(ARGS)
+
+OVERLAY ?= cpu
+NAMESPACE ?= loscar
+up-kubernetes:
+	@deploy/kubernetes/up.sh $(OVERLAY) $(NAMESPACE)
 
 # Build the documentation in site/. Warnings are errors.
 docs: $(VENV)/docs.stamp

@@ -18,5 +18,4 @@ services:
 
 volumes:
   data:
-  models:
-  states:
+  project:

@@ -1,5 +1,4 @@
-# Overlay for compose.yaml that gives every worker its own emulated link to its servers, also with --scale. The
-# emulator, `loscar link`, runs in the worker's container. For the link syntax, see
+# Overlay for compose.yaml that gives the three worker services a mix of emulated links by default. For the syntax, see
 # docs/reference/network-emulation.md.
 
 services:

@@ -1,5 +1,11 @@
 # A server for workers on other machines, which connect with its join URL and compose.worker.yaml or compose.gpu.yaml.
 # See docs/guides/docker-compose.md.
+#
+# It inherits these settings from compose.yaml. `make up` rejects those that no file in use mentions.
+#   ${LOSCAR_COMMAND} ${LOSCAR_TASK} ${LOSCAR_RUN_NAME} ${LOSCAR_SEED} ${LOSCAR_WORKERS} ${LOSCAR_ROUNDS}
+#   ${LOSCAR_DENSITY} ${LOSCAR_SYNC_INTERVAL} ${LOSCAR_LINGER} ${LOSCAR_CHECKPOINT_EVERY} ${LOSCAR_SERVER_ARGS}
+#   ${LOSCAR_DASHBOARD_PORT} ${LOSCAR_SERVER_IMAGE} ${LOSCAR_USER} ${LOSCAR_RESTART} ${LOSCAR_MEMORY}
+#   ${LOSCAR_LOG_FORMAT} ${LOSCAR_LOG_DRIVER}
 
 services:
   server:
@@ -7,11 +13,7 @@ services:
       file: compose.yaml
       service: server
     environment:
-      LOSCAR_SECURITY: >-
-        --advertise ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
-        --credentials-dir /var/lib/loscar/checkpoints
-      # Used by commands that run in this container, such as the health check.
-      LOSCAR_JOIN: "@/var/lib/loscar/checkpoints/local-url"
+      LOSCAR_ADVERTISE: ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
     ports:
       - "${LOSCAR_PUBLISH:-50051}:50051"
 
@@ -19,4 +21,4 @@ networks:
   run:
 
 volumes:
-  checkpoints:
+  project:

@@ -1,8 +1,12 @@
-# One server and workers of different speeds on a private network; see docs/guides/docker-compose.md. Works with
-# docker-compose 1.29 and Compose v2. Every ${…} variable can be set in the environment or in a .env file in this
-# directory.
+# One server and workers of different speeds on a private network; start it with `make up`, and see
+# docs/guides/docker-compose.md. Works with docker-compose 1.29 and Compose v2. Every ${…} variable can be set in the
+# environment or in a .env file in this directory, and docker/entry.sh turns it into an option.
 
 x-contained: &contained
+  user: ${LOSCAR_USER:-10001:10001}
+  working_dir: /project
+  labels:
+    loscar.project: ${LOSCAR_PROJECT:-}
   read_only: true
   tmpfs:
     - /tmp
@@ -10,8 +14,7 @@ x-contained: &contained
     - ALL
   security_opt:
     - no-new-privileges:true
-  # Restart containers that fail, but not those that exit cleanly. There is no retry limit, because the engine counts
-  # failures over a container's lifetime, so a run of several weeks would eventually lose its server.
+  # Restart containers that crash. After an error that would recur, a container becomes unhealthy instead.
   restart: ${LOSCAR_RESTART:-on-failure}
   # Memory limit and logging per container. The log driver `local` keeps the last 100 MB.
   mem_limit: ${LOSCAR_MEMORY:-0}
@@ -21,59 +24,68 @@ x-contained: &contained
   networks:
     - run
 
+x-settings: &settings
+  LOSCAR_COMMAND: ${LOSCAR_COMMAND:-}
+  LOSCAR_TASK: ${LOSCAR_TASK:-}
+  # Workers recognize a restarted server by the run's name.
+  LOSCAR_RUN_NAME: ${LOSCAR_RUN_NAME:-loscar}
+  LOSCAR_SEED: ${LOSCAR_SEED:-}
+  LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-text}
+  LOSCAR_PROJECT_DIR: /project
+  LOSCAR_IDLE_WHEN_FAILED: "yes"
+
+x-worker-settings: &worker-settings
+  <<: *settings
+  LOSCAR_JOIN: "@/project/.loscar/join-url"
+  LOSCAR_SERVERS: server:50051
+  LOSCAR_MAIN_WORKER: "*worker[-_]1"
+  LOSCAR_LINK: ${LOSCAR_LINK:-}
+  LOSCAR_THREADS: ${LOSCAR_THREADS:-}
+  LOSCAR_DEVICE: ${LOSCAR_DEVICE:-auto}
+  LOSCAR_CONNECT_TIMEOUT: ${LOSCAR_CONNECT_TIMEOUT:-10m}
+  LOSCAR_PARTITION: ${LOSCAR_PARTITION:-}
+  LOSCAR_NUM_PARTITIONS: ${LOSCAR_NUM_PARTITIONS:-}
+  LOSCAR_WORKER_CHECKPOINT_EVERY: ${LOSCAR_WORKER_CHECKPOINT_EVERY:-}
+  LOSCAR_ARGS: ${LOSCAR_WORKER_ARGS:-}
+  # Variables without a value are passed on from the host.
+  PIP_INDEX_URL:
+  PIP_EXTRA_INDEX_URL:
+  HF_TOKEN:
+
 x-worker: &worker
   <<: *contained
   image: ${LOSCAR_WORKER_IMAGE:-loscar-worker}
+  command: join
   depends_on:
     - server
-  command: >-
-    join
-    --run-name ${LOSCAR_RUN_NAME:-loscar}
-    --task ${LOSCAR_TASK:-digits}
-    --partition ${LOSCAR_PARTITION:-iid}
-    --seed ${LOSCAR_SEED:-0}
-    --threads ${LOSCAR_THREADS:-1}
-    --device ${LOSCAR_DEVICE:-auto}
-    --connect-timeout ${LOSCAR_CONNECT_TIMEOUT:-1m}
-    --checkpoint-every ${LOSCAR_WORKER_CHECKPOINT_EVERY:-30s}
-    ${LOSCAR_WORKER_ARGS:-}
-  environment:
-    LOSCAR_SERVERS: server:50051
-    LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
-    LOSCAR_SECURITY: --insecure
-    LOSCAR_NUM_PARTITIONS: "${LOSCAR_NUM_PARTITIONS:-}"
-    LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
-    LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
+  # DataLoader processes pass their batches through shared memory, for which the default of 64 MB is too small.
+  shm_size: 64g
   volumes:
+    - ${LOSCAR_PROJECT:-project}:/project
     - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
-    - models:/var/lib/loscar/models
-    - states:/var/lib/loscar/states
 
 services:
   server:
     <<: *contained
     image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
-    # The run name is fixed so that workers recognize a restarted server, with or without its checkpoints. Stopping or
-    # replacing the container pauses the run; `loscar stop` ends it.
-    command: >-
-      server
-      --listen 0.0.0.0:50051
-      --run-name ${LOSCAR_RUN_NAME:-loscar}
-      --density ${LOSCAR_DENSITY:-auto}
-      --sync-interval ${LOSCAR_SYNC_INTERVAL:-auto}
-      --rounds ${LOSCAR_ROUNDS:-200}
-      --seed ${LOSCAR_SEED:-0}
-      --linger ${LOSCAR_LINGER:-30s}
-      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_NAME:-loscar}
-      --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
-      --resume
-      ${LOSCAR_SERVER_ARGS:-}
+    # Stopping or replacing the container pauses the run; `loscar stop` ends it.
+    command: server
     environment:
-      LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
-      # No port is published, so only containers on this network and users who control the engine can reach the server.
-      LOSCAR_SECURITY: --insecure
+      <<: *settings
+      LOSCAR_NAME: server
+      LOSCAR_ADVERTISE: server
+      LOSCAR_WORKERS: ${LOSCAR_WORKERS:-}
+      LOSCAR_ROUNDS: ${LOSCAR_ROUNDS:-}
+      LOSCAR_DENSITY: ${LOSCAR_DENSITY:-}
+      LOSCAR_SYNC_INTERVAL: ${LOSCAR_SYNC_INTERVAL:-}
+      LOSCAR_LINGER: ${LOSCAR_LINGER:-24h}
+      LOSCAR_CHECKPOINT_EVERY: ${LOSCAR_CHECKPOINT_EVERY:-30s}
+      LOSCAR_ARGS: ${LOSCAR_SERVER_ARGS:-}
+    ports:
+      # The dashboard has no TLS, so only this host may reach it. The engine takes a free port of the range.
+      - "127.0.0.1:${LOSCAR_DASHBOARD_PORT:-8080-8099}:8080"
     volumes:
-      - checkpoints:/var/lib/loscar/checkpoints
+      - ${LOSCAR_PROJECT:-project}:/project
     healthcheck:
       test: ["CMD", "loscar-health", "server"]
       interval: 15s
@@ -84,20 +96,29 @@ services:
   worker:
     <<: *worker
     cpus: ${LOSCAR_CPUS:-1}
+    environment:
+      <<: *worker-settings
+      LOSCAR_CPUS: ${LOSCAR_CPUS:-1}
 
   worker-slow:
     <<: *worker
     cpus: ${LOSCAR_CPUS_SLOW:-0.5}
+    environment:
+      <<: *worker-settings
+      LOSCAR_CPUS: ${LOSCAR_CPUS_SLOW:-0.5}
+      LOSCAR_OWN_LINK: ${LOSCAR_LINK_SLOW:-}
 
   worker-slower:
     <<: *worker
     cpus: ${LOSCAR_CPUS_SLOWER:-0.25}
+    environment:
+      <<: *worker-settings
+      LOSCAR_CPUS: ${LOSCAR_CPUS_SLOWER:-0.25}
+      LOSCAR_OWN_LINK: ${LOSCAR_LINK_SLOWER:-}
 
 networks:
   run:
 
 volumes:
-  checkpoints:
   data:
-  models:
-  states:
+  project:

@@ -1,4 +1,4 @@
-# The services of compose.yaml for Docker Swarm; see docs/guides/clusters.md. `docker stack deploy` does not build
+# A server and the workers of a task on Docker Swarm; see docs/guides/clusters.md. `docker stack deploy` does not build
 # images, so they must be in a registry that the nodes can reach. Every ${…} variable is read from that command's
 # environment.
 version: "3.8"
@@ -42,6 +42,8 @@ x-worker: &worker
     ${LOSCAR_WORKER_ARGS:-}
   environment:
     LOSCAR_SERVERS: server:50051
+    LOSCAR_COMMAND: ${LOSCAR_COMMAND:-} # It is rejected, because the nodes share no project directory.
+    LOSCAR_LINK: ${LOSCAR_LINK:-}
     LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
     LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
     LOSCAR_NUM_PARTITIONS: "${LOSCAR_NUM_PARTITIONS:-}"

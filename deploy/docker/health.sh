@@ -4,6 +4,7 @@
 # The server's check takes its TLS options from LOSCAR_PROBE, or uses the join URL that the server has written. The
 # worker's check uses LOSCAR_SECURITY.
 set -uf
+[ ! -e "${TMPDIR:-/tmp}/failed" ] || exit 1
 
 # Succeeds if the server lists this worker as a member.
 is_member() {

@@ -9,6 +9,6 @@ from pathlib import Path
 import tomllib
 
 project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
-print(*project["dependencies"], sep="\n")
+print(*project.get("dependencies", ()), sep="\n")
 for extra in sys.argv[1:]:
     print(*project["optional-dependencies"][extra], sep="\n")

@@ -28,12 +28,13 @@ RUN python3 -m pip wheel --no-deps --wheel-dir /wheels .
 FROM ${BASE_IMAGE}
 # A new volume inherits the owner of the directory on which it is mounted.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /usr/sbin/nologin loscar \
-    && install -d -o loscar -g loscar /var/lib/loscar /var/lib/loscar/checkpoints
+    && install -d -o loscar -g loscar /var/lib/loscar /var/lib/loscar/checkpoints /project
 # The dependencies have their own layer, so that a code change does not rebuild them.
 COPY --from=dependencies /opt/loscar /opt/loscar
 COPY --from=project /wheels /wheels
 COPY --from=project /build/deploy/docker/entry.sh /opt/loscar/bin/loscar-entry
 COPY --from=project /build/deploy/docker/health.sh /opt/loscar/bin/loscar-health
+COPY --from=project /build/deploy/docker/select_run.py /opt/loscar/bin/
 RUN PYTHONDONTWRITEBYTECODE=1 python3 -m pip --python /opt/loscar/bin/python install --disable-pip-version-check \
         --no-cache-dir --no-index --no-deps /wheels/*.whl
 ENV PATH=/opt/loscar/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1

@@ -127,6 +127,10 @@ class CommandParser(_Parser):
                 self.error(f"put `--` before the training command, as in `{self.prog} ... -- python train.py`")
             unknown = [*parsed.command, *unknown]
             parsed.command = command
+        if "--" in unknown:
+            self.error(
+                "only `launch` and `join` run a script. For emulated machines, see docs/guides/docker-compose.md"
+            )
         if unknown:
             options = [word.partition("=")[0] for word in unknown if word.startswith("-")]
             suggestions = [match for option in options for match in self._similar_options(option)]

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import shutil
 import typing
 from argparse import ArgumentParser, Namespace
 from collections.abc import Collection, Mapping, Sequence
@@ -339,6 +340,10 @@ def check_training_command(command: Sequence[str]) -> None:
         raise ConfigError("the command after `--` is empty" if command else "a training command is missing").with_hint(
             "name a program, as in `-- python train.py`, and check that the shell variables in the command are set"
         )
+    if shutil.which(command[0]) is None:
+        raise ConfigError(f"{command[0]}: no such program, or it is not executable").with_hint(
+            "check the spelling and PATH, and start a script with its interpreter, as in `python train.py`"
+        )
 
 
 def add_workers_option(parser: ArgumentParser) -> None:
@@ -361,7 +366,7 @@ def add_monitoring_options(parser: ArgumentParser) -> None:
 
 
 def add_dashboard_option(parser: ArgumentParser) -> None:
-    text = "serve the web dashboard here; port 0 picks a free port"
+    text = "serve the web dashboard here; port 0 picks a free port, and the prefix http:// turns off TLS"
     parser.add_argument("--dashboard", metavar="HOST:PORT", help=text)
 
 

@@ -34,22 +34,59 @@ def test_only_the_default_images_are_built() -> None:
         assert built_images(path) == expected, path
 
 
-@pytest.mark.skipif(shutil.which("make") is None, reason="no make on this machine")
+def run_up(directory: Path, settings: str) -> subprocess.CompletedProcess[str]:
+    """Run a copy of up.sh with a `docker` that logs its arguments, and fails when containers would be changed."""
+    (directory / "deploy").mkdir(exist_ok=True)
+    for file in (*DEPLOY.glob("*.sh"), *DEPLOY.glob("compose*.yaml")):
+        shutil.copy(file, directory / "deploy")
+    (directory / "docker").write_text('#!/bin/sh\necho "$@" >>calls\n[ "$2" != down ]\n')
+    (directory / "docker").chmod(0o755)
+    command = ["env", "-i", f"PATH={directory}:{os.environ['PATH']}", *settings.split(), "deploy/up.sh"]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=60)
+
+
 @pytest.mark.parametrize(
-    ("overrides", "default_images"),
+    ("settings", "builds"),
     [
-        ([], "server worker"),
-        (["LOSCAR_WORKER_IMAGE=mine"], "server"),
-        (["LOSCAR_WORKER_IMAGE=mine", "LOSCAR_SERVER_IMAGE=ours"], None),
+        ("", ["server worker"]),
+        ("LOSCAR_WORKER_IMAGE=mine", ["server"]),
+        ("LOSCAR_WORKER_IMAGE=mine LOSCAR_SERVER_IMAGE=ours", []),
+        ("COMPOSE_FILE=deploy/compose.gpu.yaml", ["worker"]),
     ],
 )
-def test_make_up_builds_only_the_default_images_in_use(overrides: list[str], default_images: str | None) -> None:
-    result = subprocess.run(
-        ["make", "-n", "up", *overrides], cwd=ROOT, capture_output=True, text=True, check=True, timeout=60
-    )
-    *builds, start = (line for line in result.stdout.splitlines() if "compose" in line)
-    assert start.split()[-2:] == ["up", "--detach"]
-    assert [line.partition(" build ")[2] for line in builds] == ([] if default_images is None else [default_images])
+def test_make_up_builds_only_the_default_images_in_use(settings: str, builds: list[str], tmp_path: Path) -> None:
+    run_up(tmp_path, settings)
+    assert re.findall(" build (.*)", (tmp_path / "calls").read_text()) == builds
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ("LOSCAR_COMAND=true", "LOSCAR_COMAND has no effect"),
+        ("LOSCAR_GRAFANA_PORT=3001", "LOSCAR_GRAFANA_PORT has no effect"),
+        ("COMPOSE_FILE=deploy/compose.worker.yaml LOSCAR_ROUNDS=5", "LOSCAR_ROUNDS has no effect"),
+        ("COMPOSE_FILE=deploy/compose.server.yaml LOSCAR_LINK=wan", "LOSCAR_LINK has no effect"),
+        ("COMPOSE_FILE=deploy/compose.server.yaml", "set LOSCAR_COMMAND or LOSCAR_TASK"),
+        ("LOSCAR_COMMAND=true", "LOSCAR_COMMAND needs LOSCAR_PROJECT"),
+        ("LOSCAR_PROJECT=.", "LOSCAR_PROJECT needs a command"),
+        ("LOSCAR_PROJECT=missing LOSCAR_COMMAND=true", "must be a writable directory"),
+    ],
+)
+def test_make_up_rejects_a_setting_without_effect(settings: str, message: str, in_file: bool, tmp_path: Path) -> None:
+    if in_file:
+        (tmp_path / "deploy").mkdir()
+        (tmp_path / "deploy/.env").write_text(settings.replace(" ", "\n"))
+    result = run_up(tmp_path, "" if in_file else settings)
+    assert result.returncode == 3
+    assert message in result.stderr
+    assert not (tmp_path / "calls").exists()
+
+
+def test_server_file_mentions_exactly_the_settings_that_it_inherits() -> None:
+    server = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]["server"]
+    mentioned = re.findall(r"\$\{(\w+)\}", (DEPLOY / "compose.server.yaml").read_text(encoding="utf-8"))
+    assert {*mentioned, "LOSCAR_PROJECT"} == set(re.findall(r"\$\{(\w+)", str(server)))
 
 
 def test_env_example_lists_every_variable_with_its_default() -> None:
@@ -99,10 +136,9 @@ def test_single_machine_files_configure_their_services(services: dict[str, dict[
     assert gpu["environment"]["LOSCAR_DEVICE"] == "cuda", "the GPU worker must not silently fall back to the CPU"
     [device] = gpu["deploy"]["resources"]["reservations"]["devices"]
     assert (device["driver"], device["capabilities"]) == ("nvidia", ["gpu"])
-    for name, service in services.items():
+    for service in services.values():
         assert service["restart"] == "on-failure"
         assert service["logging"]["driver"] == "local"
-        assert service["environment"]["LOSCAR_JOIN"].startswith("@/"), name
 
 
 def test_remote_worker_has_the_options_of_a_local_worker() -> None:
@@ -110,8 +146,8 @@ def test_remote_worker_has_the_options_of_a_local_worker() -> None:
         yaml.safe_load((DEPLOY / f"{file}.yaml").read_text(encoding="utf-8"))["services"]["worker"]
         for file in ("compose", "compose.worker")
     )
-    assert set(remote["command"].split()) <= set(local["command"].split())
-    shared = local.keys() & remote.keys() - {"command", "environment", "volumes"}
+    assert local["environment"].keys() ^ remote["environment"].keys() == {"LOSCAR_SERVERS", "LOSCAR_MAIN_WORKER"}
+    shared = local.keys() & remote.keys() - {"cpus", "environment", "volumes"}
     assert len(shared) > 8
     assert {name: remote[name] for name in shared} == {name: local[name] for name in shared}
 
@@ -136,7 +172,7 @@ def test_every_stage_that_downloads_declares_the_package_index(image: str) -> No
 @pytest.mark.parametrize("file", ["compose", "compose.worker", "stack"])
 def test_workers_with_a_partition_get_the_number_of_partitions(file: str) -> None:
     services = yaml.safe_load((DEPLOY / f"{file}.yaml").read_text(encoding="utf-8"))["services"]
-    workers = [service for service in services.values() if "--partition" in service["command"]]
+    workers = [service for service in services.values() if service["command"].startswith("join")]
     assert {worker["environment"]["LOSCAR_NUM_PARTITIONS"] for worker in workers} == {"${LOSCAR_NUM_PARTITIONS:-}"}
 
 

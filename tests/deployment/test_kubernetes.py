@@ -197,7 +197,7 @@ def test_pods_are_unprivileged(manifests: dict[tuple[str, str], Document]) -> No
                 "capabilities": {"drop": ["ALL"]},
             }
             assert {"cpu", "memory"} <= container["resources"]["requests"].keys()
-            assert "memory" in container["resources"]["limits"]
+            assert "memory" not in container["resources"]["limits"], "a default limit would kill large scripts"
             mounts = {mount["mountPath"] for mount in container["volumeMounts"]}
             assert "/tmp" in mounts
             volumes = [volume["name"] for volume in spec["volumes"]]
@@ -298,20 +298,20 @@ def programs(directory: Path, line: str) -> str:
 
 
 def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], tmp_path: Path) -> None:
-    path = programs(tmp_path / "bin", 'for word; do printf "%s\\0" "$word"; done')
+    path = programs(tmp_path / "bin", 'for word in "$@" $LOSCAR_JOIN; do printf "%s\\0" "$word"; done')
     for pod in pods(manifests):
         [container] = pod["spec"]["containers"]
         environment = environment_of(container, manifests) | {"LOSCAR_NUM_PARTITIONS": "8"}
         environment.pop("LOSCAR_IDLE_WHEN_FINISHED", None)
         result = subprocess.run(
             command_of(container, environment),
-            env={**environment, "PATH": path},
+            env={**environment, "PATH": path, "LOSCAR_PROJECT_DIR": str(tmp_path)},
             capture_output=True,
             text=True,
             timeout=30,
             check=True,
         )
-        words = result.stdout.split("\0")[:-1]
+        words = result.stdout.replace(str(tmp_path), "/project").split("\0")[:-1]
         args = build_parser().parse_args(words)
         assert words[0] == ("server" if container["name"] == "server" else "join")
         assert args.token_file == Path("/etc/loscar/token")
@@ -329,7 +329,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
             None, (getattr(args, name, None) for name in ("checkpoint_dir", "checkpoint", "save_model"))
         ):
             [inside] = (file.relative_to(mount) for mount in mounts if file.is_relative_to(mount))
-            assert inside.parts[0] == environment["LOSCAR_RUN_NAME"], "another run would overwrite the file"
+            assert environment["LOSCAR_RUN_NAME"] in inside.parts, "another run would overwrite the file"
 
 
 def test_entry_point_idles_only_after_a_finished_run(tmp_path: Path, processes: Processes) -> None:
@@ -357,7 +357,7 @@ class Node:
         self._processes = processes
         self._manifests = rendered(MANIFESTS / "overlays" / "cpu")
         self._path = programs(directory / "bin", f'exec {sys.executable} -m loscar_cli "$@"')
-        for name in ("states", "models", "checkpoints", "data", "etc"):
+        for name in ("project", "checkpoints", "data", "etc"):
             (directory / name).mkdir()
         (directory / "etc" / "token").write_text("a long random text\n", encoding="utf-8")
 
@@ -369,6 +369,7 @@ class Node:
         container = self.container(kind, name)
         environment = environment_of(container, self._manifests) | changes
         mounts = {"/var/lib/loscar": str(self._directory), "/etc/loscar": str(self._directory / "etc")}
+        mounts["/project"] = str(self._directory / "project")
 
         def localize(text: str) -> str:
             for mount, local_path in mounts.items():
@@ -388,7 +389,9 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
         probe.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     node = Node(tmp_path / "node", processes)
-    listening = {"LOSCAR_ARGS": f"--listen {address} --start-delay 0s --linger 0s --rounds 1000000"}
+    listening = {
+        "LOSCAR_ARGS": f"--listen {address} --dashboard 127.0.0.1:0 --start-delay 0s --linger 0s --rounds 1000000"
+    }
     server = node.start("StatefulSet", "loscar-server", **listening)
     server.wait_for_output("listening on")
 
@@ -405,6 +408,7 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     changes = {
         "LOSCAR_SERVERS": address,
         "LOSCAR_TASK": "tiny_task:Tiny",
+        "PYTHONPATH": str(HARNESS),
         "LOSCAR_NAME": "loscar-worker-0",
         "LOSCAR_ARGS": "--step-time 5ms",
     }
@@ -427,7 +431,7 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     assert stop.wait() == 0, stop.err
     assert worker.wait() == 0, worker.err
     assert server.wait() == 0, server.err
-    assert (tmp_path / "node" / "models" / "loscar" / "loscar-worker-0.safetensors").is_file()
+    assert (tmp_path / "node/project/.loscar/loscar/models" / "loscar-worker-0.safetensors").is_file()
 
     # The entry point passes on the exit code of an invalid option.
     worker = node.start("Job", "loscar-worker", **changes, LOSCAR_SEED="x")

@@ -131,6 +131,22 @@ def test_printed_line_adds_a_machine_and_both_save_the_same_model(desktop: Machi
     for process in (launch, join):
         assert "Finished" in process.err
         assert socket.gethostname().partition(".")[0] + "-2" in process.err
+    status = desktop.loscar("status")
+    expect_success(status)
+    assert "Finished in" in status.out
+    assert "Report: .loscar/run-1/report.html" in status.out
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_run_that_a_limit_ends_early_says_how_many_steps_were_skipped(desktop: Machine) -> None:
+    desktop.slow.touch()
+    launch = desktop.launch("--rounds", "20")
+    expect_success(launch)
+    assert "Finished" not in launch.err
+    assert "Ended early at step" in launch.err
+    (skipped,) = re.findall(r"skipped its last (\d+) steps", launch.err)
+    assert int(skipped) == pytest.approx(STEPS - len(desktop.result()["computed"]) / 2, abs=1)
 
 
 @pytest.mark.slow
@@ -294,7 +310,7 @@ def test_own_seed_wins_and_processes_of_a_pool_draw_different_numbers(desktop: M
         (("--run-name", "../up", "--", "true"), "--run-name must consist of"),
         (("--workers", "0", "--", "true"), "--workers must be at least 1"),
         pytest.param(("--density", "7", "--", "true"), "--density", marks=pytest.mark.slow),
-        pytest.param(("--", "no-such-program"), "no-such-program: No such file", marks=pytest.mark.slow),
+        (("--", "pyton", "train.py"), "pyton: no such program"),
         pytest.param(("--", "true"), "no PyTorch optimizer has taken a step", marks=pytest.mark.slow),
     ],
 )

@@ -1,5 +1,5 @@
-# Workers may connect to the server and to the cluster's DNS; all other traffic is denied. Kubelet probes come from the
-# node and are not affected. This requires a network plugin that enforces policies.
+# Workers may connect to the server, to the cluster's DNS and to HTTPS servers; all other traffic is denied. Kubelet probes
+# come from the node and are not affected. This requires a network plugin that enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -61,3 +61,7 @@ spec:
           port: 53
         - protocol: TCP
           port: 53
+    # Workers download the project's requirements, models and data.
+    - ports:
+        - protocol: TCP
+          port: 443

@@ -65,28 +65,9 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - server
-            - --listen
-            - 0.0.0.0:50051
-            - --run-name
-            - $(LOSCAR_RUN_NAME)
-            - --density
-            - $(LOSCAR_DENSITY)
-            - --sync-interval
-            - $(LOSCAR_SYNC_INTERVAL)
-            - --rounds
-            - $(LOSCAR_ROUNDS)
-            - --seed
-            - $(LOSCAR_SEED)
             - --checkpoint-dir
             - /var/lib/loscar/checkpoints/$(LOSCAR_RUN_NAME)
-            - --checkpoint-every
-            - $(LOSCAR_CHECKPOINT_EVERY)
-            - --resume
-            # A StatefulSet always restarts its pod, so keep serving the model for a month after the run ends.
-            - --linger
-            - 720h
-            - --log-format
-            - json
+          workingDir: /project
           envFrom:
             - configMapRef:
                 name: loscar-options
@@ -94,6 +75,8 @@ spec:
             # Use the token without TLS, which kubelet probes do not support. The network policy restricts this port.
             - name: LOSCAR_SECURITY
               value: --token-file /etc/loscar/token --insecure
+            - name: LOSCAR_IDLE_WHEN_FAILED
+              value: "yes"
             - name: LOSCAR_ARGS
               valueFrom:
                 configMapKeyRef:
@@ -132,7 +115,6 @@ spec:
               memory: 1Gi
               ephemeral-storage: 64Mi
             limits:
-              memory: 4Gi
               ephemeral-storage: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
@@ -141,6 +123,9 @@ spec:
               drop:
                 - ALL
           volumeMounts:
+            - name: workers
+              mountPath: /project
+              subPathExpr: projects/$(LOSCAR_RUN_NAME)
             - name: checkpoints
               mountPath: /var/lib/loscar/checkpoints
             - name: token
@@ -149,6 +134,9 @@ spec:
             - name: tmp
               mountPath: /tmp
       volumes:
+        - name: workers
+          persistentVolumeClaim:
+            claimName: loscar-workers
         - name: token
           secret:
             secretName: loscar-token

@@ -80,24 +80,8 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - join
-            - --run-name
-            - $(LOSCAR_RUN_NAME)
             - --slot
             - $(WORKER_INDEX)
-            - --task
-            - $(LOSCAR_TASK)
-            - --partition
-            - $(LOSCAR_PARTITION)
-            - --seed
-            - $(LOSCAR_SEED)
-            - --threads
-            - $(LOSCAR_THREADS)
-            - --connect-timeout
-            - 5m
-            - --checkpoint-every
-            - $(LOSCAR_WORKER_CHECKPOINT_EVERY)
-            - --log-format
-            - json
           envFrom:
             - configMapRef:
                 name: loscar-options
@@ -108,10 +92,6 @@ spec:
                   fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
             - name: LOSCAR_SECURITY
               value: --token-file /etc/loscar/token --insecure
-            - name: LOSCAR_WORKER_CHECKPOINT_DIR
-              value: /var/lib/loscar/states/$(LOSCAR_RUN_NAME)
-            - name: LOSCAR_MODEL_DIR
-              value: /var/lib/loscar/models/$(LOSCAR_RUN_NAME)
             - name: LOSCAR_ARGS
               valueFrom:
                 configMapKeyRef:
@@ -125,7 +105,6 @@ spec:
               ephemeral-storage: 64Mi
             limits:
               cpu: "1"
-              memory: 4Gi
               ephemeral-storage: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
@@ -135,11 +114,8 @@ spec:
                 - ALL
           volumeMounts:
             - name: workers
-              mountPath: /var/lib/loscar/states
-              subPath: states
-            - name: workers
-              mountPath: /var/lib/loscar/models
-              subPath: models
+              mountPath: /project
+              subPathExpr: projects/$(LOSCAR_RUN_NAME)
             - name: workers
               mountPath: /var/lib/loscar/data
               subPath: data
@@ -148,6 +124,9 @@ spec:
               readOnly: true
             - name: tmp
               mountPath: /tmp
+            # DataLoader processes pass their batches through shared memory, for which the default is too small.
+            - name: tmp
+              mountPath: /dev/shm
       volumes:
         - name: workers
           persistentVolumeClaim:
@@ -159,4 +138,3 @@ spec:
         - name: tmp
           emptyDir:
             medium: Memory
-            sizeLimit: 256Mi

@@ -104,7 +104,7 @@ def run(args: Namespace) -> int:
 def _run_command(args: Namespace) -> int:
     """Wait for the server, run the user's training command as its worker, and return the command's exit code."""
     options.check_training_command(args.command)
-    task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
+    task_only = {name for name in ("output", "download") if getattr(args, name) not in (None, False)}
     given = options.explicit_options(WorkerOptions, args).keys() | task_only
     if unsupported := given - {*SESSION_OPTIONS, *NETWORK_OPTIONS, "server", "name", "save_model"}:
         raise ConfigError(f"{options.to_flag(min(unsupported))} applies only to a task, not to a command")
@@ -113,7 +113,8 @@ def _run_command(args: Namespace) -> int:
         silence_grpc_log()
         from loscar_cli.launch.run_monitor import monitor_run
         from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
-        from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_servers
+        from loscar_cli.monitor.prometheus import open_metrics_endpoint
+        from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_address, parse_servers
         from loscar_proto.system import event_loops
 
     join = options.read_dataclass_options(WorkerOptions, args, *SESSION_OPTIONS)
@@ -127,6 +128,8 @@ def _run_command(args: Namespace) -> int:
     servers = args.server or find_default_server() or DEFAULT_SERVER
     if servers.startswith("@"):  # The script may change its directory.
         servers = f"@{Path(servers[1:]).absolute()}"
+    with open_metrics_endpoint(options.reject_empty("--metrics", args.metrics)) as probe:
+        metrics = None if probe is None else parse_address(probe.address, "--metrics")
     script = ScriptOptions(
         command=args.command,
         name=options.reject_empty("--name", args.name),
@@ -137,6 +140,7 @@ def _run_command(args: Namespace) -> int:
         environment={"LOSCAR_JOIN": servers, "LOSCAR_TOKEN": options.read_token(args) or ""},
         join=join,
         network=network,
+        metrics=metrics,
         exit_on_finish=args.exit_on_finish,
     )
     workers = ScriptWorkers(script)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from argparse import ArgumentParser, Namespace
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.strict_json import print_json_text
-from loscar_core.errors import ConnectError
+from loscar_core.errors import ConnectError, JoinUrlError
 
 if TYPE_CHECKING:
     from loscar_cli.monitor.display import StatusDisplay
@@ -39,8 +40,30 @@ def run(args: Namespace) -> int:
         async with AdminClient(parse_server(args.server), options.read_client_security(args)) as client:
             await (_watch if args.watch else _print_once)(client, args)
 
-    event_loops.run(show())
+    try:
+        event_loops.run(show())
+    except (ConnectError, JoinUrlError):
+        if args.server or os.environ.get("LOSCAR_JOIN") or not _print_finished_run(as_json=args.json):
+            raise
     return 0
+
+
+def _print_finished_run(*, as_json: bool) -> bool:
+    """Print the result of the latest run in this directory. Return False if there is none, or it has not finished."""
+    from loscar_cli.monitor.status_text import format_summary, format_title
+    from loscar_cli.run_dir.reader import read_statuses
+    from loscar_proto.convert.status_json import to_json
+    from loscar_proto.rpc.address import LAUNCH_DIR
+
+    latest = max(LAUNCH_DIR.glob("*/metrics.jsonl"), key=os.path.getmtime, default=None)
+    if latest is None or not (statuses := read_statuses(latest.parent)) or statuses[-1].phase != "finished":
+        return False
+    if as_json:
+        print_json_text(to_json(statuses[-1]))
+    else:
+        print(format_title(statuses[-1]), format_summary(statuses[-1]), sep="\n")
+        print(f"Report: {latest.with_name('report.html')}")
+    return True
 
 
 async def _print_once(client: AdminClient, args: Namespace) -> None:

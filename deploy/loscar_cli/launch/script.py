@@ -52,6 +52,7 @@ class ScriptOptions:
         environment: Additional environment variables. LOSCAR_JOIN must be among them.
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
+        metrics: Host and port of the first worker's Prometheus metrics, or None. Further workers use the next ports.
     """
 
     command: Sequence[str]
@@ -63,6 +64,7 @@ class ScriptOptions:
     environment: Mapping[str, str]
     join: Mapping[str, Any] = field(default_factory=dict)
     network: Mapping[str, Any] = field(default_factory=dict)
+    metrics: tuple[str, int] | None = None
     exit_on_finish: bool = False
 
 
@@ -156,6 +158,7 @@ class ScriptWorkers:
             "exit_on_finish": options.exit_on_finish,
             "options": {**options.join, "name": name},
             "network": options.network,
+            "metrics": options.metrics and (options.metrics[0], options.metrics[1] + len(self._workers)),
             "joined": str(report_dir / "joined"),
             "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if is_first else None,
             "log_level": options.log_level,

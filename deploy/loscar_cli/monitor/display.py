@@ -91,7 +91,7 @@ class StatusDisplay:
             return Group(*parts)
 
         headings = ["worker", *COLUMNS.values()][: None if self._verbose else 1 + NUM_SUMMARY_COLUMNS]
-        rows = [[member.name, *format_member_cells(member, status.heartbeat_s)] for member in status.members]
+        rows = [[member.name, *format_member_cells(member, status)] for member in status.members]
         column_groups = _group_columns(headings, rows, width)[: None if self._verbose else 1]
         if height is not None:
             # A live display that is taller than the terminal cannot be redrawn in place.

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from loscar_cli.monitor.status_text import describe_departure, format_progress
+from loscar_cli.monitor.status_text import describe_departure, format_progress, format_summary
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
@@ -64,9 +64,11 @@ class ProgressLog:
 
 
 async def log_progress(get_status: Callable[[], RunStatus]) -> None:
-    """Log the progress until cancelled. The server logs the other events at once, and in more detail."""
+    """Log the progress, and finally the summary. The server logs the other events at once, and in more detail."""
     progress_log = ProgressLog()
-    while True:
-        await asyncio.sleep(POLL_INTERVAL_S)
-        for line in progress_log.progress_lines(get_status()):
+    while (status := get_status()).phase != ServerPhase.FINISHED.value:
+        for line in progress_log.progress_lines(status):
             log.info(line)
+        await asyncio.sleep(POLL_INTERVAL_S)
+    for line in format_summary(status).splitlines():
+        log.info(line)

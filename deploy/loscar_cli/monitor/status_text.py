@@ -7,6 +7,7 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
+from loscar_core.server.phases.split_run import ALL_BATCHES_DONE, ALL_WORKERS_DONE
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
 from loscar_core.units import format_bytes, format_duration
 
@@ -57,10 +58,12 @@ def format_field(name: str, value: Any) -> str:
     return f"{value:,d}" if isinstance(value, int) else str(value)
 
 
-def format_member_cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
+def format_member_cells(member: MemberStatus, run: RunStatus) -> list[str]:
     """Format a member's status fields in the order of `COLUMNS`."""
     values = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
-    if member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * heartbeat_s:
+    if run.phase == "finished" and member.state == "active":
+        values["state"] = "finished"
+    elif member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * run.heartbeat_s:
         values["state"] = "silent"
     elif member.route:
         values["state"] += f", {member.route}"
@@ -79,6 +82,13 @@ def format_summary(status: RunStatus) -> str:
     duration = format_estimate(status.duration_s)
     is_finished = status.phase == "finished"
     outcome = f"Finished in {duration}." if is_finished else f"Reached step {_format_step(status)} in {duration}."
+    has_script_ended = status.stop_reason in (ALL_WORKERS_DONE, ALL_BATCHES_DONE) or status.step == status.total_steps
+    if is_finished and status.config.get("split_work") and not has_script_ended:
+        count = "" if status.total_steps is None else f"{status.total_steps - status.step:,} "
+        outcome = (
+            f"Ended early at step {_format_step(status)}, after {duration}: {status.stop_reason}. "
+            f"The script's remaining {count}steps were skipped."
+        )
     losses = []
     if status.loss is not None:
         losses.append(f"Training loss: {format_field('loss', status.loss)}.")

@@ -24,6 +24,12 @@ MAX_REPORTED_DIFFERENCES = 8
 TRAINING_SETTINGS = "the optimizer", "the scheduler", "the trainer"
 """Prefixes of the settings that certainly change the training. Others, such as arguments, may only be paths."""
 
+MAX_HARMLESS_UNTRAINED_FRACTION = 0.02
+"""Fraction of untrained micro-batches above which the run warns. Every worker that leaves takes a few with it."""
+
+ALL_WORKERS_DONE, ALL_BATCHES_DONE = "all workers have finished training", "all micro-batches are trained"
+"""The stop reasons of a run that has ended with its script."""
+
 HUNG_STEP_FACTOR = 4.0
 """A loop is not considered hung before it has stood still for this many times the duration of a computed step."""
 
@@ -148,13 +154,16 @@ def find_reason_to_end(server: ServerState) -> str | None:
         if server.now - worker.advanced_s < timeout_s:
             return None
         hung.append(f"the script of worker {member.name} has stood still for {server.now - worker.advanced_s:.0f} s")
-    return ", and ".join(hung) or "all micro-batches are trained"
+    return ", and ".join(hung) or ALL_BATCHES_DONE
 
 
 def report_counts(server: ServerState) -> None:
     """Log the account of the run's micro-batches, on the server and on all workers."""
     counts = server.micro_batches.counts
     text = f"micro-batches: {counts.trained} trained, {counts.repeated} repeated, {counts.never_trained} never trained"
-    (server.warn if counts.never_trained else server.log)(text)
+    if not server.micro_batches.loop_end:
+        text += " up to the run's early end; the rest of the script's loop is skipped"
+    is_harmful = counts.never_trained > MAX_HARMLESS_UNTRAINED_FRACTION * counts.trained
+    (server.warn if is_harmful else server.log)(text)
     for member in server.members.workers():
-        server.send(member, LogMessage(text, is_informational=not counts.never_trained))
+        server.send(member, LogMessage(text, is_informational=not is_harmful))

@@ -595,7 +595,7 @@ class Training(PhaseHandler):
         if self.server.phase is not ServerPhase.RUNNING or self.aggregator.disconnected.reconnect_deadlines(self.now):
             return None
         if all(member.stats.report.done for member in self.members.workers()):
-            return "all workers have finished training"
+            return split_run.ALL_WORKERS_DONE
         return split_run.find_reason_to_end(self.server) if self.server.config.split_work else None
 
     def finish(self, reason: str) -> None:

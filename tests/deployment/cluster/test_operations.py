@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 from paths import ROOT
+from user_project import COMMAND, write_project
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 
@@ -69,6 +69,13 @@ class Installation:
 
     def apply(self, overlay: str) -> None:
         self.kubectl("apply", "-k", str(self._directory / "overlays" / overlay))
+
+    def up(self, **settings: str) -> subprocess.CompletedProcess[str]:
+        """Run the script of `make up-kubernetes`."""
+        shutil.copy(ROOT / "deploy/settings.sh", self._directory.parent)
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("LOSCAR_")}
+        command = [self._directory / "up.sh", "cpu", self.namespace]
+        return subprocess.run(command, env=environment | settings, capture_output=True, text=True, timeout=DEADLINE_S)
 
     def delete_workers(self) -> None:
         self.kubectl("delete", "job,statefulset", "--selector", WORKERS, "--cascade=foreground")
@@ -123,15 +130,8 @@ class Installation:
         fetched = "/var/lib/loscar/checkpoints/model.safetensors"
         self.on_server("loscar", "fetch", "--output", fetched, *TOKEN)
         expected = self.on_server("sha256sum", fetched).split()[0]
-        rendered = yaml.safe_load_all(self.kubectl("kustomize", str(self._directory / "overlays" / "cpu")))
-        [spec] = (document["spec"]["template"]["spec"] for document in rendered if document["kind"] == "Job")
-        files = [f"models/{run_name}/loscar-worker-{index}.safetensors" for index in range(num_workers)]
-        spec["containers"][0] |= {"command": ["sha256sum"], "args": files}
-        name = f"models-{run_name}"
-        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
-        self.kubectl("create", "--filename", "-", stdin=json.dumps(pod))
-        self.wait_until(lambda: files[-1] in self.logs(name), "the models are read")
-        assert self.logs(name).split()[::2] == [expected] * num_workers
+        files = [f".loscar/{run_name}/models/loscar-worker-{index}.safetensors" for index in range(num_workers)]
+        assert self.on_server("sha256sum", *files).split()[::2] == [expected] * num_workers
 
 
 @pytest.fixture
@@ -210,3 +210,17 @@ def test_spot_workers_survive_evictions_and_scaling_and_idle_at_the_end(installa
     for pod in installation.worker_pods():
         [container] = pod["status"]["containerStatuses"]
         assert (list(container["state"]), container["restartCount"]) == (["running"], 0)
+
+
+def test_script_is_uploaded_and_its_output_is_downloaded(installation: Installation, tmp_path: Path) -> None:
+    installation.set_options(ROUNDS="", SYNC_INTERVAL="", WORKER_ARGS="")
+    project = write_project(tmp_path / "project")
+    failed = installation.up(LOSCAR_PROJECT=str(project), LOSCAR_COMMAND="python trian.py")
+    assert (failed.returncode, "can't open file" in failed.stderr) == (2, True), failed.stdout + failed.stderr
+    result = installation.up(
+        LOSCAR_PROJECT=str(project), LOSCAR_COMMAND=COMMAND, LOSCAR_LINK="200ms", LOSCAR_WORKERS="2"
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.count("% of the batches") == 2
+    assert (project / "out/model.pt").exists()
+    assert len(list(project.glob(".loscar/*/report.html"))) == 1

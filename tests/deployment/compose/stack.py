@@ -11,6 +11,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from ipaddress import ip_network
 from typing import Any
 
 from engine import COMMAND_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
@@ -49,6 +50,13 @@ def name_of(container: str) -> str:
 def address_of(container: str) -> str:
     [network] = inspect(container)["NetworkSettings"]["Networks"].values()
     return str(network["IPAddress"])
+
+
+def docker_gateway() -> str:
+    """Return an address of this machine that the containers of all networks can reach."""
+    bridge = json.loads(call("docker", "network", "inspect", "bridge", "-f", "{{json (index .IPAM.Config 0)}}").stdout)
+    # On its first start, an engine reports no gateway and uses the first address of the subnet.
+    return bridge.get("Gateway") or str(ip_network(bridge["Subnet"])[1])
 
 
 class StatusStream:

@@ -22,7 +22,7 @@ from stack import Stack
 pytestmark = pytest.mark.timeout(1800, method="signal")
 
 OVERLAYS = ("links", "monitoring", "shards")
-FAKE_LOSCAR = '#!/bin/sh\necho loscar "$@" | tee /dev/stderr\n'
+FAKE_LOSCAR = '#!/bin/sh\necho loscar "$@" "$LOSCAR_JOIN" | tee /dev/stderr\n'
 
 
 def subsets() -> list[tuple[str, ...]]:
@@ -35,12 +35,16 @@ def entry(tmp_path: Path) -> Callable[..., subprocess.CompletedProcess[str]]:
     program = tmp_path / "loscar"
     program.write_text(FAKE_LOSCAR, encoding="ascii")
     program.chmod(0o755)
+    (tmp_path / ".loscar").mkdir()
+    (tmp_path / ".loscar/join-urls.pem").touch()
+    (tmp_path / ".loscar/join-url").write_text("loscar://server:50051/SECRET", encoding="ascii")
 
     def run(command: str, environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("LOSCAR_")}
+        environment = {name: value.replace("/project", str(tmp_path)) for name, value in environment.items() if value}
         return subprocess.run(
-            ["sh", str(ROOT / "deploy/docker/entry.sh"), *shlex.split(command)],
-            env={**inherited, **environment, "PATH": f"{tmp_path}:{os.environ['PATH']}"},
+            ["bash", str(ROOT / "deploy/docker/entry.sh"), *shlex.split(command)],
+            env={**inherited, **environment, "TMPDIR": str(tmp_path), "PATH": f"{tmp_path}:{os.environ['PATH']}"},
             capture_output=True,
             text=True,
             timeout=60,
@@ -70,26 +74,26 @@ def test_overlay_combination_is_consistent(
     services = resolve_services(engine, list(chosen))
     workers = {name: service for name, service in services.items() if name.startswith("worker")}
     assert len(workers) == 3
-    servers = {name: service for name, service in services.items() if service["command"].startswith("server ")}
+    servers = {name: service for name, service in services.items() if service["command"] == "server"}
     assert set(servers) == ({"server", "shard"} if "shards" in chosen else {"server"})
     for server in servers.values():
         result = entry(server["command"], server["environment"])
         assert result.returncode == 0, result.stderr
         words = result.stdout.split()
-        assert "--insecure" in words
+        assert "--insecure" not in words
         if "monitoring" in chosen:
             assert words[words.index("--metrics") + 1] == "0.0.0.0:9500"
         assert ("--shard" in words) == ("shards" in chosen)
-        assert not server.get("ports"), "a server without TLS must not publish its port"
+        assert "50051" not in str(server["ports"])
     for worker in workers.values():
         result = entry(worker["command"], worker["environment"])
         assert result.returncode == 0, result.stderr
         words = result.stdout.splitlines()[-1].split()
         assert ("--metrics" in words) == ("monitoring" in chosen)
-        addresses = words[words.index("--name") + 2].split(";")
+        addresses = re.findall("loscar://(.*?)/SECRET", words[-1])
         if "links" in chosen:
             assert addresses == [f"127.0.0.1:{50061 + i}" for i in range(len(servers))]
-            targets = re.findall(r"^loscar link .* --to (\S+)$", result.stderr, re.MULTILINE)
+            targets = re.findall(r"^loscar link .* --to (\S+)", result.stderr, re.MULTILINE)
         else:
             targets = addresses
         assert targets == [f"{name}:50051" for name in sorted(servers, key=lambda name: name != "server")]

@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import re
 import signal
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from engine import ROOT, SCRIPTS_VARIABLE, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
+from engine import ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
 from stack import Stack, inspect, run
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
@@ -114,25 +113,14 @@ def test_invalid_input_exits_the_container_with_its_cause(
     assert "Traceback" not in text
 
 
-def test_compose_load_test_reports_a_missing_engine(tmp_path: Path) -> None:
-    result = call(
-        sys.executable, "benchmarks/server/compose_load.py", "--output", str(tmp_path / "result.json"), check=False,
-        environment={"PYTHONPATH": "tests/deployment/compose", "DOCKER_HOST": f"unix://{tmp_path}/none",
-                     SCRIPTS_VARIABLE: ""},
-    )  # fmt: skip
-    assert result.returncode == 1
-    assert result.stderr.startswith("cannot run the container load test: no container engine with Compose is running")
-    assert not list(tmp_path.iterdir())
-
-
-def test_restart_limit_stops_a_failing_container(stacks: Callable[..., Stack]) -> None:
-    stack = stacks(LOSCAR_DENSITY="7", LOSCAR_RESTART="on-failure:1")
+def test_server_with_a_wrong_setting_becomes_unhealthy_and_is_not_restarted(stacks: Callable[..., Stack]) -> None:
+    stack = stacks(LOSCAR_DENSITY="7")
     stack.up("server")
     server = stack.container("server")
-    wait_until(lambda: inspect(server)["RestartCount"] == 1, "the server is restarted once")
+    wait_until(lambda: inspect(server)["State"]["Health"]["Status"] == "unhealthy", "the server is unhealthy")
+    call("docker", "stop", server)
     assert stack.wait_for_exit(server) == 3
-    assert stack.logs(server).count("--density must be in (0, 1], got 7") == 2
-    assert inspect(server)["RestartCount"] == 1
+    assert stack.logs(server).count("--density must be in (0, 1], got 7") == 1
 
 
 # --- Signals ---

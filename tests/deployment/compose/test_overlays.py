@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 from engine import wait_until
-from stack import Stack, inspect, kill_process
+from stack import Stack, kill_process
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
@@ -36,6 +36,7 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     stack = stacks(
         *SHARDED,
         LOSCAR_WORKERS="2",
+        LOSCAR_LOG_FORMAT="json",
         LOSCAR_ROUNDS="100000",
         LOSCAR_LINGER="1s",
         LOSCAR_LINK="rtt=20ms,rate=20mbit",
@@ -48,8 +49,7 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
         stack.wait_for_status(lambda s: len(s["members"]) == 2, "both workers are members", service)
         assert stack.execute(stack.container(service), "loscar-health", "server").returncode == 0
         assert metric_values(stack, service, "loscar_server_round")[0] > 0
-    servers = "server:50051;shard:50051"
-    fetch = f"loscar fetch '{servers}' $LOSCAR_SECURITY --output /tmp/model.safetensors --json"
+    fetch = 'loscar fetch "$(cat .loscar/join-url);$(sed s/server:/shard:/ .loscar/join-url)" --output /tmp/m --json'
     result = stack.execute(stack.container("worker"), "sh", "-c", fetch)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["bytes"] > 0
@@ -73,33 +73,13 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     ]
 
 
-def test_invalid_link_exits_the_container(stacks: Callable[..., Stack]) -> None:
-    stack = stacks("links", LOSCAR_LINK="rtt=fast", LOSCAR_RESTART="on-failure:1")
-    stack.up("--no-deps", "worker")
-    worker = stack.container("worker")
-    wait_until(
-        lambda: "rtt must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'fast'" in stack.logs(worker),
-        "the error is logged",
-    )
-    assert stack.wait_for_exit(worker) == 3
-
-
 def test_second_server_on_the_same_volume_is_rejected(stacks: Callable[..., Stack]) -> None:
-    """After `--scale server=2`, one server locks the checkpoint directory and the other exits with an error."""
-    stack = stacks(LOSCAR_RESTART="on-failure:1")
-    stack.up("--scale", "server=2", "server")
-    first, second = stack.containers("server")
-
-    def exited_and_running() -> tuple[str, str] | None:
-        for one, other in ((first, second), (second, first)):
-            if inspect(one)["State"]["Status"] == "exited":
-                return one, other
-        return None
-
-    rejected, kept = wait_until(exited_and_running, "one server exits")
-    assert inspect(rejected)["State"]["ExitCode"] == 3
-    assert "checkpoints in /var/lib/loscar/checkpoints/loscar: another server uses this directory" in stack.logs(
-        rejected
-    )
-    assert inspect(kept)["State"]["Running"]
-    assert "another server uses" not in stack.logs(kept)
+    stack = stacks()
+    stack.up("server")
+    stack.wait_for_status(lambda _: True, "the server replies")
+    (first,) = stack.containers("server")
+    stack.up("--no-recreate", "--scale", "server=2", "server")
+    (second,) = set(stack.containers("server")) - {first}
+    wait_until(lambda: "has failed with exit code 3" in stack.logs(second), "the second server fails")
+    assert "another server uses this directory" in stack.logs(second)
+    assert stack.execute(first, "loscar-health", "server").returncode == 0

@@ -30,7 +30,9 @@ QUEUE = 1000 + os.getpid() % 60_000
 @pytest.fixture(scope="module")
 def stack(stacks: Callable[..., Stack]) -> Stack:
     created = stacks(
-        LOSCAR_ROUNDS="100000",
+        LOSCAR_TASK="digits",
+        LOSCAR_LINGER="30s",
+        LOSCAR_LOG_FORMAT="auto",
         LOSCAR_WORKER_CHECKPOINT_EVERY="2s",
         LOSCAR_CHECKPOINT_EVERY="5s",
         LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s",
@@ -69,7 +71,8 @@ def test_containers_are_confined_and_healthy(stack: Stack) -> None:
         container = stack.container(service)
         details = inspect(container)
         assert details["HostConfig"]["ReadonlyRootfs"]
-        assert not details["HostConfig"]["PortBindings"]
+        bindings = details["HostConfig"]["PortBindings"] or {}
+        assert all((port, bound[0]["HostIp"]) == ("8080/tcp", "127.0.0.1") for port, bound in bindings.items())
         assert stack.execute(container, "id", "-u").stdout.strip() == "10001"
         assert stack.execute(container, "touch", "/opt/loscar/x").returncode != 0
         role = service.partition("-")[0]
@@ -123,7 +126,7 @@ def throttling(stack: Stack, container: str) -> tuple[int, int]:
 def test_killed_worker_restarts_and_resumes(stack: Stack) -> None:
     container = stack.container("worker-slow")
     name = name_of(container)
-    wait_until(lambda: f"states/loscar/{name}.state" in list_worker_checkpoints(stack), "the worker saves a checkpoint")
+    wait_until(lambda: f"{name}.state" in list_worker_checkpoints(stack), "the worker saves a checkpoint")
     restarts = inspect(container)["RestartCount"]
     kill_process(container)
     wait_until(lambda: inspect(container)["RestartCount"] > restarts, "the engine restarts the worker")
@@ -135,7 +138,7 @@ def test_killed_worker_restarts_and_resumes(stack: Stack) -> None:
 
 
 def list_worker_checkpoints(stack: Stack) -> str:
-    return stack.execute(stack.container("worker"), "sh", "-c", "cd /var/lib/loscar && ls -d states/loscar/*").stdout
+    return stack.execute(stack.container("worker"), "ls", ".loscar/loscar/states").stdout
 
 
 def test_scaling_up_and_down(stack: Stack) -> None:
@@ -197,7 +200,7 @@ def delayed_packets(stack: Stack, container: str) -> Iterator[None]:
 
 def response_time_ms(stack: Stack, container: str) -> int:
     """Return the server's response time in milliseconds, measured from inside the container."""
-    result = stack.execute(container, "loscar", "doctor", "server:50051", "--insecure", "--json")
+    result = stack.execute(container, "loscar", "doctor", "@.loscar/join-url", "--json")
     [text] = [f["text"] for f in json.loads(result.stdout) if f["check"] == "server"]
     match = re.search(r"replied in (\d+) ms", text)
     assert match is not None, text
@@ -240,9 +243,7 @@ def test_worker_contributes_from_another_network_with_delay(stack: Stack) -> Non
 def test_killed_server_restarts_and_resumes_the_run(stack: Stack) -> None:
     before = wait_for_all_workers(stack)
     server = stack.container("server")
-    wait_until(
-        lambda: "state-" in stack.execute(server, "ls", "/var/lib/loscar/checkpoints/loscar").stdout, "a checkpoint"
-    )
+    wait_until(lambda: "state-" in stack.execute(server, "ls", ".loscar/loscar/checkpoints").stdout, "a checkpoint")
     restarts = inspect(server)["RestartCount"]
     kill_process(server)
     after = stack.wait_for_status(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
@@ -308,13 +309,13 @@ def test_ending_the_run_leaves_the_model_in_the_volume(stack: Stack) -> None:
     names = [name_of(worker) for worker in workers]
     stack.end_run()
     assert [stack.wait_for_exit(container) for container in (server, *workers)] == [0, 0, 0, 0]
-    models = ", ".join(repr(f"/var/lib/loscar/models/loscar/{name}.safetensors") for name in names)
+    models = ", ".join(repr(f".loscar/loscar/models/{name}.safetensors") for name in names)
     check = f"import numpy as np; from safetensors.numpy import load_file; a, *others = map(load_file, ({models})); "
     check += "assert all(np.array_equal(a[k], b[k]) for b in others for k in a)"
     code = 'set -e; python3 -c "$1" >&2; loscar evaluate --task digits --json "$2"'
     result = stack.compose(
         "run", "--rm", "-T", "--no-deps", "--entrypoint", "sh", "worker",
-        "-c", code, "sh", check, f"/var/lib/loscar/models/loscar/{names[0]}.safetensors",
+        "-c", code, "sh", check, f".loscar/loscar/models/{names[0]}.safetensors",
     )  # fmt: skip
     assert json.loads(result.stdout)["accuracy"] >= 0.9
     # Starting the stack again does not restart the finished run.

@@ -45,15 +45,17 @@ HELPED = replace(
 )
 
 
-def test_server_logs_progress_only_during_training(
+def test_server_logs_progress_during_training_and_then_the_summary(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(progress_log, "POLL_INTERVAL_S", 0.0)
     just_restarted = replace(ALONE, step=0, members=(MemberStatus(name="desktop"),))
     statuses = [RunStatus(), just_restarted, ALONE, ALONE, replace(ALONE, elapsed_s=99.0, phase="finished")]
-    with caplog.at_level(logging.INFO), pytest.raises(IndexError):
+    with caplog.at_level(logging.INFO):
         asyncio.run(progress_log.log_progress(lambda: statuses.pop(0)))
-    assert caplog.messages == ["step 1200/4380  loss 1.92  38 min left"]
+    progress, outcome, _ = caplog.messages
+    assert progress == "step 1200/4380  loss 1.92  38 min left"
+    assert outcome.startswith("Finished in")
 
 
 def test_progress_line_has_the_losses_and_the_gain() -> None:
@@ -74,7 +76,7 @@ def test_events_are_reported_once_also_across_a_server_restart() -> None:
 
 
 def test_summary_gives_each_workers_share_and_saving() -> None:
-    assert format_summary(replace(HELPED, phase="finished")).splitlines() == [
+    assert format_summary(replace(HELPED, phase="finished", step=4380)).splitlines() == [
         "Finished in 52 min.",
         "desktop alone would need about 76 min for these steps.",
         "The run does 1.46× as much work per second (throughput, not time to equal loss).",
@@ -100,3 +102,9 @@ def test_tuning_decisions_are_logged_at_debug_level() -> None:
     run.run_for(20.0)
     lines = [line for event in run.events if (line := format_effect(event)) is not None]
     assert {level for level, text in lines if text.startswith("auto-tuning: ")} == {logging.DEBUG}
+
+
+def test_summary_of_a_stopped_script_counts_its_skipped_steps() -> None:
+    assert format_summary(replace(HELPED, phase="finished", stop_reason="asked to stop")).startswith(
+        "Ended early at step 1,200 of 4,380, after 52 min: asked to stop. The script's remaining 3,180 steps were"
+    )

@@ -123,3 +123,14 @@ def test_unwritable_output_is_reported(run_dir: Path, capsys: pytest.CaptureFixt
     page = run_dir / "config.toml" / "page.html"
     assert main(["report", str(run_dir), "--output", str(page)]) != 0
     assert capsys.readouterr().err.startswith(f"loscar: {page} cannot be written: Not a directory\n")
+
+
+def test_page_shows_round_times_absences_and_finished_workers(run_dir: Path) -> None:
+    statuses = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    del statuses[-3]["members"][1]
+    (run_dir / "metrics.jsonl").write_text("".join(f"{json.dumps(status)}\n" for status in statuses))
+    state = report(run_dir)
+    assert state["gaps"] == {"w1": [state["sample"] - 1]}
+    assert [member["cells"][0] for member in state["members"]] == ["finished", "finished"]
+    assert len(state["round_times"]) >= 5
+    assert all(1 <= seconds <= 2.2 for _, _, seconds in state["round_times"])

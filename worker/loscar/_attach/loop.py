@@ -101,6 +101,7 @@ class Loop:
         self._passes_at_update = 0
         self._num_computed = 0  # Since the last update.
         self._applies_update = False
+        self._num_steps_after_end = 0
         self._last_allowed_step = -1  # A step that may follow the script's own end of the run, and is skipped.
         device = session.internals.flat_model.parameters[0].device
         self._random_numbers = OwnRandomNumbers((torch.initial_seed() + 1 + session.slot) % (1 << 32), device)
@@ -181,6 +182,8 @@ class Loop:
             self._applies_update = splitter is not None and self._num_computed > 0
             if splitter is not None:
                 splitter.on_update(applies=self._applies_update)
+            elif self._splitter is not None and not self._splitter.has_ended_run:
+                self._num_steps_after_end += 1
         elif self._history.backward_sites:  # Otherwise it uses the same gradients as the previous optimizer.
             if self._splitter is not None and self._splitter.has_ended_run:
                 raise self._late_training_error()
@@ -200,7 +203,9 @@ class Loop:
         """Prepare for the end of the script's training, which may follow any step."""
 
     def on_script_end(self) -> None:
-        """Warn if the script, which has ended normally, may have saved another model than the run's."""
+        """Warn if the script, which has ended normally, has skipped steps or may have saved an earlier model."""
+        if self._num_steps_after_end:
+            log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
 
     def finish(self) -> None:
         """Wait for the run's final model, because the script's loop has ended."""
@@ -325,6 +330,7 @@ class ScriptLoop(Loop):
         )
 
     def on_script_end(self) -> None:
+        super().on_script_end()
         splitter = self._splitter
         if splitter is None:
             return

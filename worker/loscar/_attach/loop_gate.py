@@ -130,7 +130,7 @@ class LoopGate:
 
     def explain(self, error: BaseException | None) -> None:
         """Add a note to an exception that the script has raised in a skipped pass."""
-        if self.loop is None or not self.loop.is_skipping or isinstance(error, LoscarError):
+        if self.loop is None or not self.loop.is_skipping or isinstance(error, LoscarError | OSError):
             return
         if isinstance(error, Exception) and self.loop.skip_note not in getattr(error, "__notes__", ()):
             with suppress(AttributeError):

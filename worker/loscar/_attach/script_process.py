@@ -25,6 +25,7 @@ from loscar._sync.log_handler import TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
+from loscar_proto.rpc.address import format_address
 from loscar_proto.system.processes import terminate_when_unlocked
 
 log = logging.getLogger("loscar.worker")
@@ -50,7 +51,14 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
     # The parent process prints the server's warnings, from the run's status.
     log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
     joined_marker = Path(settings.pop("joined"))
-    on_join = partial(_on_join, joined_marker, settings.pop("final_model"))
+    serve_metrics = None
+    if address := settings.pop("metrics", None):
+        from loscar.metrics import WorkerMetrics
+
+        metrics = WorkerMetrics()
+        settings["options"]["on_round"] = metrics.record_round
+        serve_metrics = partial(_serve_metrics, metrics, *address)
+    on_join = partial(_on_join, joined_marker, settings.pop("final_model"), serve_metrics)
     settings["options"]["network"] = NetworkOptions(**settings.pop("network"))
     attached = AttachContext(None, on_join=on_join, **settings)
     attached.__enter__()
@@ -115,11 +123,27 @@ def _is_synchronizing(frame: FrameType | None) -> bool:
     return not is_waiting and any(name.startswith(("loscar._sync.", "loscar._attach.work_")) for name in modules)
 
 
-def _on_join(joined_marker: Path, model_file: dict[str, Any] | None, session: Session) -> None:
+def _serve_metrics(metrics: Any, host: str, port: int, session: Session) -> None:
+    from prometheus_client import REGISTRY, start_http_server
+
+    metrics.session = session
+    REGISTRY.register(metrics)
+    start_http_server(port, host)
+    log.info("metrics at http://%s/metrics", format_address(host, port))
+
+
+def _on_join(
+    joined_marker: Path,
+    model_file: dict[str, Any] | None,
+    serve_metrics: Callable[[Session], None] | None,
+    session: Session,
+) -> None:
     report_dir = joined_marker.parent
     # An orphaned script would train on beside the one that the user starts next.
     terminate_when_unlocked(report_dir / PARENT_LOCK_FILE)
     servers = session.internals.servers
+    if servers is not None and serve_metrics is not None:
+        serve_metrics(session)
     if servers is not None and model_file is not None:  # Of several ranks, only the first has the global model.
         # Save the final model when it arrives, before a crash can lose it.
         path = model_file["path"] and Path(model_file["path"])

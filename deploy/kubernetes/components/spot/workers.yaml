@@ -24,3 +24,5 @@ spec:
             # A StatefulSet would restart a worker that exits at the end of the run.
             - name: LOSCAR_IDLE_WHEN_FINISHED
               value: "yes"
+            - name: LOSCAR_IDLE_WHEN_FAILED
+              value: "yes"

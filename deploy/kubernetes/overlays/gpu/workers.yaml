@@ -19,5 +19,4 @@ spec:
               memory: 8Gi
             limits:
               cpu: "4"
-              memory: 32Gi
               nvidia.com/gpu: "1"

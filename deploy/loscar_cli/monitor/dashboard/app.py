@@ -28,7 +28,8 @@ class Dashboard:
     """The web dashboard of one server process. The constructor binds the port, and `watch` starts serving.
 
     Args:
-        listen: Address as HOST:PORT. Port 0 picks a free port.
+        listen: Address as HOST:PORT. Port 0 picks a free port. The prefix `http://` turns off TLS but not the token,
+            for a container that publishes the port only to its host.
         security: Security settings of the gRPC server. The dashboard uses the same token and certificate,
             except that on a loopback address it needs neither a join URL nor the certificate that belongs to it.
 
@@ -42,7 +43,7 @@ class Dashboard:
     """
 
     def __init__(self, listen: str, security: ServerSecurity) -> None:
-        host, port = parse_address(listen, OPTION_FLAG)
+        host, port = parse_address(listen.removeprefix("http://"), OPTION_FLAG)
         if is_loopback(host) and isinstance(security.token, JoinUrlIssuer):
             security = ServerSecurity()
         warning = check_server_security(host, security)
@@ -50,7 +51,7 @@ class Dashboard:
             log.warning("the dashboard on %s is served %s", host, warning)
         self._token = security.token
         self._local_only = is_loopback(host) and security.token is None
-        self._tls = _make_tls_context(security)
+        self._tls = None if listen.startswith("http://") else _make_tls_context(security)
         self._serving: asyncio.Task[None] | None = None
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET

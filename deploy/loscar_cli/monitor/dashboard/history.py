@@ -30,9 +30,14 @@ Point = list[Any]
 
 
 class DownsampledSeries:
-    """A series of at most `MAX_CURVE_POINTS` evenly spaced points. When it is full, every second point is dropped."""
+    """A series of at most `MAX_CURVE_POINTS` evenly spaced points. When it is full, every second point is dropped.
+
+    Attributes:
+        gaps: Numbers of the samples at which the series resumes after an interruption.
+    """
 
     def __init__(self) -> None:
+        self.gaps: deque[int] = deque(maxlen=MAX_CURVE_POINTS)
         self.points: list[Point] = []
         self._stride = 1
         self._count = 0
@@ -65,6 +70,8 @@ class StatusHistory:
         self._log = ProgressLog()
         self._losses: dict[str, DownsampledSeries] = {}  # The worker that was seen last is at the end.
         self._validation_losses = DownsampledSeries()
+        self._round_times = DownsampledSeries()
+        self._round_start = RunStatus()  # The first status that showed the latest round.
         self._events: deque[Point] = deque(maxlen=MAX_EVENTS)
         for status in earlier:
             self._add_points(status)
@@ -84,6 +91,8 @@ class StatusHistory:
         reported_s = {member.name: member.elapsed_s for member in previous.members}
         for member in status.members[:MAX_MEMBERS]:
             losses = self._losses[member.name] = self._losses.pop(member.name, DownsampledSeries())
+            if losses.points and member.name not in reported_s:
+                losses.gaps.append(self.number)
             is_new = status.elapsed_s == self._run_time_s and member.elapsed_s != reported_s.get(member.name)
             if is_new and member.loss is not None:
                 losses.add([self.number, round(self._run_time_s, 2), member.loss])
@@ -91,6 +100,11 @@ class StatusHistory:
             del self._losses[name]
         if status.validation_loss not in (None, previous.validation_loss):
             self._validation_losses.add([self.number, round(self._run_time_s, 2), status.validation_loss])
+        if status.round != previous.round:
+            start, self._round_start = self._round_start, status
+            if start.term == status.term and start.phase == status.phase == "running":
+                seconds = (status.elapsed_s - status.round_open_s) - (start.elapsed_s - start.round_open_s)
+                self._round_times.add([self.number, round(self._run_time_s, 2), seconds / (status.round - start.round)])
 
     def since(self, number: int) -> dict[str, Any]:
         """Return the current state and the history after sample `number` (0 for all of it), ready for JSON."""
@@ -109,11 +123,13 @@ class StatusHistory:
             "columns": list(status_text.COLUMNS.values()),
             "num_summary_columns": status_text.NUM_SUMMARY_COLUMNS,
             "members": [
-                {"name": member.name, "cells": status_text.format_member_cells(member, status.heartbeat_s)}
+                {"name": member.name, "cells": status_text.format_member_cells(member, status)}
                 for member in status.members[:MAX_MEMBERS]
             ],
             "hidden": max(0, len(status.members) - MAX_MEMBERS),
             "losses": {name: _points_after(losses.points, number) for name, losses in self._losses.items()},
+            "gaps": {name: list(losses.gaps) for name, losses in self._losses.items() if losses.gaps},
+            "round_times": _points_after(self._round_times.points, number),
             "validation_losses": _points_after(self._validation_losses.points, number),
             "events": _points_after(self._events, number),
         }

@@ -12,10 +12,10 @@
 
   // --- State ---
 
-  const state = { instance: "", sample: 0, reply: null, losses: new Map(), validation: [], events: [] };
+  const state = { instance: "", sample: 0, reply: null, losses: new Map(), validation: [], rounds: [], events: [] };
 
   function resetState(instance) {
-    Object.assign(state, { instance, sample: 0, reply: null, losses: new Map(), validation: [], events: [] });
+    Object.assign(state, { instance, sample: 0, reply: null, losses: new Map(), validation: [], rounds: [], events: [] });
   }
 
   /** Merge a server update into the state. Return its events, or null for the first update, which is all history. */
@@ -26,6 +26,7 @@
     const curves = Object.entries(reply.losses);
     state.losses = new Map(curves.map(([name, points]) => [name, (state.losses.get(name) || []).concat(points)]));
     state.validation.push(...reply.validation_losses);
+    state.rounds.push(...reply.round_times);
     const events = reply.events.map(([sample, time, text]) => ({ key: `${sample} ${time} ${text}`, time, text }));
     state.events = state.events.concat(events).slice(-MAX_EVENTS);
     return first ? null : events;
@@ -228,6 +229,7 @@
     showWarnings();
     for (const part of document.querySelectorAll(".work")) part.hidden = !state.losses.size;
     showValidationLosses();
+    showRoundTimes();
     showLosses();
     showWorkers();
     showEvents();
@@ -289,7 +291,7 @@
     return items.filter((v) => v >= low && v <= high);
   }
 
-  /** Draw series of [x, y] points with a legend. The pointer and the arrow keys move a cursor that shows values. */
+  /** Draw series of [x, y, segment] points with a legend. The pointer and the arrow keys move a cursor over them. */
   function chart(container, label, series) {
     let view = container.view;
     if (!view) {
@@ -369,8 +371,11 @@
       items.push(el("text", { x: x(v), y: height - 6, "text-anchor": "middle" }, time(v)));
     }
     for (const s of drawn) {
-      const line = s.points.map((p) => `${x(p[0]).toFixed(1)},${y(p[1]).toFixed(1)}`).join(" ");
-      items.push(el("polyline", { class: curveClass(s.name), points: line }));
+      for (const segment of new Set(s.points.map((p) => p[2]))) {
+        const points = s.points.filter((p) => p[2] === segment);
+        const line = points.map((p) => `${x(p[0]).toFixed(1)},${y(p[1]).toFixed(1)}`).join(" ");
+        items.push(el("polyline", { class: curveClass(s.name), points: line }));
+      }
     }
     for (const s of drawn) {
       const last = s.points.length - 1;
@@ -409,10 +414,17 @@
     if (!$("validation-card").hidden) chart($("validation"), "Validation loss over run time", series);
   }
 
+  function showRoundTimes() {
+    const series = [{ name: "seconds per round", points: state.rounds.map((p) => [p[1], p[2]]) }];
+    $("rounds-card").hidden = !state.rounds.length;
+    if (state.rounds.length) chart($("rounds"), "Round time over run time", series);
+  }
+
   function showLosses() {
     const note = (name) => (runFinished() || state.reply.members.some((m) => m.name === name) ? "" : " (left)");
+    const segment = (name, sample) => (state.reply.gaps[name] || []).filter((gap) => gap <= sample).length;
     const series = [...state.losses]
-      .map(([name, points]) => ({ name, points: points.map((p) => [p[1], p[2]]), note: note(name) }))
+      .map(([name, points]) => ({ name, points: points.map((p) => [p[1], p[2], segment(name, p[0])]), note: note(name) }))
       .sort((a, b) => byName(a.name, b.name));
     chart($("loss"), "Training loss by worker over run time", series);
   }

@@ -312,3 +312,12 @@ def test_conflicting_options_do_not_end_the_workers_that_hold_the_run() -> None:
     run.send_snapshot(1)
     assert isinstance(run.server.error(1), RejectedError)
     assert run.server.machine.replica is None
+
+
+def test_a_few_untrained_micro_batches_are_reported_without_a_warning() -> None:
+    server = ScriptedServer(config={"steps": 25}).start(1)
+    report(server, 1, position=25 * TICKS_PER_STEP, trained=micro_batches(*range(1, 100)), lookahead_s=0.0)
+    for _ in ("open round", "final round"):
+        server.contribute(1)
+    text = "micro-batches: 99 trained, 0 repeated, 1 never trained"
+    assert server.last(1, LogMessage) == LogMessage(text, is_informational=True)

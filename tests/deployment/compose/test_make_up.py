@@ -1,0 +1,131 @@
+"""Runs `make up` as a user would, with a project outside the repository."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from engine import DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call
+from processes import Process, Processes
+from safetensors.torch import load_file
+from stack import Stack, address_of, inspect
+from user_project import COMMAND, write_project
+
+pytestmark = pytest.mark.timeout(1500, method="signal")
+
+ONE_WORKER = "--scale worker-slow=0 --scale worker-slower=0"
+USER_ID = 1234
+"""The project's owner, whom the images do not know."""
+
+
+class Host:
+    """A machine with a project, on which `make up` runs."""
+
+    def __init__(self, engine: Engine, processes: Processes, directory: Path) -> None:
+        self.stack = Stack(engine)
+        self.project = write_project(directory / "my project")
+        self._processes = processes
+        os.chown(self.project, USER_ID, USER_ID)
+
+    def make_up(self, arguments: str = "", **settings: str) -> Process:
+        defaults = {"PROJECT": str(self.project), "COMMAND": COMMAND, "USER": f"{USER_ID}:{USER_ID}"}
+        defaults |= {"SERVER_IMAGE": SERVER_IMAGE, "WORKER_IMAGE": WORKER_IMAGE}
+        variables = [f"LOSCAR_{name}={value}" for name, value in (defaults | settings).items()]
+        variables += [f"COMPOSE_PROJECT_NAME={self.stack.project}", f"ARGS={arguments}"]
+        cleared = {name: "" for name in os.environ if name.startswith("LOSCAR_")}
+        return self._processes.start("make", "up", *variables, cwd=ROOT, **cleared)
+
+
+@pytest.fixture
+def host(engine: Engine, processes: Processes, tmp_path: Path) -> Iterator[Host]:
+    created = Host(engine, processes, tmp_path)
+    yield created
+    created.stack.close()
+
+
+def output_of(process: Process, status: int = 0) -> str:
+    assert process.wait(DEADLINE_S) == status, process.out + process.err
+    return process.out + process.err
+
+
+@pytest.mark.ci
+def test_script_trains_with_delay_unequal_cpus_and_an_added_worker(host: Host) -> None:
+    settings = {"LINK": "200ms", "WORKER_ARGS": "--metrics 0.0.0.0:9501"}
+    (host.project / "slow").touch()
+    up = host.make_up("--scale worker-slower=0", **settings)
+    up.wait_for_output("joined run run-1", DEADLINE_S)
+    assert "other settings" in output_of(host.make_up("--detach"), status=2)
+    output_of(host.make_up("--detach --scale worker=2 --scale worker-slower=0", **settings))
+    status = host.stack.wait_for_status(lambda s: sum(m["steps"] > 3 for m in s["members"]) == 3, "three workers train")
+    assert all(member["rtt_s"] > 0.19 for member in status["members"])
+
+    ((address, token),) = re.findall(r"Dashboard: (http://127.0.0.1:\d+/)#token=(\S+)", up.out)
+    request = urllib.request.Request(f"{address}state.json", headers={"Authorization": f"Bearer {token}"})
+    with urllib.request.urlopen(request) as reply:
+        assert json.load(reply)["warnings"] == []
+    with pytest.raises(urllib.error.HTTPError, match="401") as denied:
+        urllib.request.urlopen(request.full_url)
+    denied.value.close()
+    slow = host.stack.container("worker-slow")
+    assert inspect(slow)["HostConfig"]["NanoCpus"] == 5e8
+    with urllib.request.urlopen(f"http://{address_of(slow)}:9501/metrics") as reply:
+        assert re.search(rb"^loscar_worker_steps_total [1-9]", reply.read(), re.MULTILINE)
+
+    (host.project / "slow").unlink()
+    output, run_dir = output_of(up), host.project / ".loscar/run-1"
+    assert "Finished in" in output
+    assert " 0 never trained\n" in output
+    assert output.count("% of the batches") == 3
+    assert f"Report: {run_dir}/report.html" in output
+    saved = host.project / "out/model.pt"
+    assert saved.stat().st_uid == USER_ID
+    torch.testing.assert_close(dict(torch.load(saved)), load_file(run_dir / "model.safetensors"), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        pytest.param({"COMMAND": "python trian.py"}, "can't open file", marks=pytest.mark.ci),
+        ({"COMMAND": "pyton train.py"}, "pyton: no such program"),
+        ({"COMMAND": "kill -9 $$$$; true"}, "has failed with exit code 137"),
+        ({"DENSITY": "7"}, "--density must be in (0, 1], got 7"),
+        ({"LINK": "rtt=fast"}, "rtt must be a duration"),
+        ({"PARTITION": "by-label"}, "LOSCAR_PARTITION applies only to a task"),
+    ],
+)
+def test_wrong_setting_is_an_error_without_a_restart_loop(settings: dict[str, str], message: str, host: Host) -> None:
+    (host.project / "requirements.txt").unlink()
+    assert message in output_of(host.make_up(ONE_WORKER, **settings), status=2)
+    for details in map(inspect, host.stack.containers()):
+        assert details["State"]["Status"] == "exited"
+        assert details["RestartCount"] <= (2 if "137" in message else 0)
+
+
+def test_same_command_resumes_a_paused_run_and_then_starts_the_next(host: Host) -> None:
+    (host.project / "slow").touch()
+    up = host.make_up(ONE_WORKER)
+    up.wait_for_output("\nstep ", DEADLINE_S)
+    os.killpg(up.pid, signal.SIGINT)
+    assert "The run continues" in output_of(up, status=-signal.SIGINT)
+    call("make", "down", f"COMPOSE_PROJECT_NAME={host.stack.project}")
+    (host.project / "slow").unlink()
+    for announcement in ("Resuming run-1", "Starting run-2"):
+        shutil.rmtree(host.project / "out")
+        output = output_of(host.make_up(ONE_WORKER))
+        assert announcement in output
+        assert " 0 never trained\n" in output
+
+
+def test_task_ends_with_its_summary_and_accuracy(host: Host) -> None:
+    output = output_of(host.make_up(ONE_WORKER, COMMAND="", TASK="digits", ROUNDS="100"))
+    assert "Finished in" in output
+    assert "test accuracy 0.9" in output
