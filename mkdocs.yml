@@ -98,7 +98,8 @@ nav:
       - Tune communication: guides/tuning.md
       - Deploy a server and workers: guides/clusters.md
       - Deploy with Docker Compose: guides/docker-compose.md
-      - Simulate, compare and load-test: guides/experiments.md
+      - Load-test a server: guides/load-testing.md
+      - Simulate and compare methods: guides/experiments.md
   - Concepts:
       - How it works: concepts/how-it-works.md
       - LOSCAR, DiLoCo and other systems: concepts/comparison.md

@@ -42,8 +42,8 @@ x-worker: &worker
     ${LOSCAR_WORKER_ARGS:-}
   environment:
     LOSCAR_SERVERS: server:50051
-    LOSCAR_COMMAND: ${LOSCAR_COMMAND:-} # It is rejected, because the nodes share no project directory.
-    LOSCAR_LINK: ${LOSCAR_LINK:-}
+    LOSCAR_COMMAND: "${LOSCAR_COMMAND:-}" # It is rejected, because the nodes share no project directory.
+    LOSCAR_LINK: "${LOSCAR_LINK:-}"
     LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
     LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
     LOSCAR_NUM_PARTITIONS: "${LOSCAR_NUM_PARTITIONS:-}"

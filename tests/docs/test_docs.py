@@ -122,7 +122,14 @@ def test_written_pages_contain_no_benchmark_verdicts() -> None:
 @pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/tutorial-lora.md"])
 def test_introductory_page_trains_only_with_launch_and_join(page: str) -> None:
     used = {words[1] for words in commands(ROOT / page) if words[:1] == ["loscar"]}
-    assert used == {"launch", "join"}
+    assert used - {"compare", "loadtest"} == {"launch", "join"}
+
+
+def test_index_links_every_page() -> None:
+    """The pages of the commands have an index of their own."""
+    indexes = ROOT / "docs/index.md", ROOT / "docs/reference/cli/index.md"
+    linked = {page.parent / target for page in indexes for target in re.findall(r"\(([\w/-]+\.md)", page.read_text())}
+    assert set(ROOT.glob("docs/**/*.md")) - linked == {indexes[0]}
 
 
 def test_readme_and_overview_link_the_same_questions() -> None:
@@ -232,7 +239,7 @@ def test_commands_are_accepted(page: Path) -> None:
         elif program == "make":
             assert rest[0] in targets, f"make {rest[0]}: no such target"
             for more in rest[1:]:
-                assert more.startswith(("ARGS=", "NAME="))
+                assert more.startswith(("ARGS=", "NAME=", "OVERLAY=", "NAMESPACE=", "LOSCAR_"))
                 if rest[0] == "run":
                     parse(["run", *shlex.split(more.removeprefix("ARGS="))])
         elif Path(program).name == "python":

@@ -83,14 +83,14 @@ SCENARIOS = {
             {"--workers 4": "--workers 2", "30s": "3s"},
         ),
         Step(
-            "loscar compare --simulate --task spirals:Spirals --slowdown 1,1,2,4 --link rtt=200ms,rate=1mbit "
-            "--target-loss 0.1 --output runs/comparison",
-            more="--duration 2s",
+            "loscar compare --simulate --method paper,overwrite,local-sgd --slowdown 1,1,1,2 --local-steps 8,8,8,4 "
+            "--overlap-steps 10,10,10,5",
+            more="--duration 2s --task spirals:Spirals",
         ),
         Step(
-            "loscar loadtest --workers 8,16,32,64 --params 1e6 --density 0.01 --link 200ms --limit 1s",
+            "loscar loadtest --workers 8,16,32,64 --params 1M --link 200ms --limit 1s",
             {"8,16,32,64": "1,2"},
-            more="--rounds 5",
+            more="--rounds 5 --warm-up 0 --limit 1m",
         ),
     ),
 }

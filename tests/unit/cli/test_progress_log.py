@@ -50,7 +50,7 @@ def test_server_logs_progress_during_training_and_then_the_summary(
 ) -> None:
     monkeypatch.setattr(progress_log, "POLL_INTERVAL_S", 0.0)
     just_restarted = replace(ALONE, step=0, members=(MemberStatus(name="desktop"),))
-    statuses = [RunStatus(), just_restarted, ALONE, ALONE, replace(ALONE, elapsed_s=99.0, phase="finished")]
+    statuses = [RunStatus(), just_restarted, ALONE, ALONE, replace(ALONE, step=4380, phase="finished")]
     with caplog.at_level(logging.INFO):
         asyncio.run(progress_log.log_progress(lambda: statuses.pop(0)))
     progress, outcome, _ = caplog.messages
