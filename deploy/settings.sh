@@ -5,8 +5,8 @@ fail() {
     exit 3
 }
 
-# Fails if the environment has a setting that matches neither the pattern $1 in any of the other arguments' files, with
-# NAME in place of the setting's name, nor one that has a meaning outside of deployments.
+# Usage: reject_unused_settings PATTERN FILE... Fails for each setting in the environment that no FILE uses. PATTERN
+# matches a use, with NAME for the setting's name. The variables of the `loscar` command are ignored.
 reject_unused_settings() {
     for name in $(compgen -e LOSCAR_); do
         case $name in

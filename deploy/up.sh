@@ -7,9 +7,13 @@ cd "$(dirname "$0")/.."
 
 # Compose reads this file too, and also lets the environment take precedence.
 if [ -f deploy/.env ]; then
-    while IFS='=' read -r name value || [ -n "$name" ]; do
-        [[ ! $value =~ ^\"(.*)\"$|^\'(.*)\'$ ]] || value=${value:1:${#value}-2}
-        [[ ! $name =~ ^[A-Z_]+$ ]] || [ -n "${!name}" ] || export "$name=$value"
+    while read -r line || [ -n "$line" ]; do
+        [[ ${line%$'\r'} =~ ^(export )?([A-Z_]+)=(.*)$ ]] || continue
+        name=${BASH_REMATCH[2]}
+        value=${BASH_REMATCH[3]}
+        [[ $value != *'$'* && $value != *' #'* ]] || fail "$name in deploy/.env must have no variable and no comment"
+        [[ ! $value =~ ^\".*\"$|^\'.*\'$ ]] || value=${value:1:${#value}-2}
+        [ -n "${!name}" ] || export "$name=$value"
     done <deploy/.env
 fi
 export COMPOSE_FILE=${COMPOSE_FILE:-deploy/compose.yaml} COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-loscar}
@@ -37,6 +41,11 @@ if [[ $files != *compose.server.yaml* ]]; then
     require_project_for_command
 elif [ -z "$LOSCAR_COMMAND$LOSCAR_TASK" ]; then
     fail "set LOSCAR_COMMAND or LOSCAR_TASK as on the workers, because the server divides only a command's work"
+elif [[ -n $LOSCAR_ADVERTISE && -n $LOSCAR_PUBLISH && ! $LOSCAR_ADVERTISE =~ :[0-9]+$ ]]; then
+    LOSCAR_ADVERTISE+=:${LOSCAR_PUBLISH##*:}
+fi
+if [[ $LOSCAR_DATA == */* ]]; then
+    LOSCAR_DATA=$(cd "${LOSCAR_DATA/#\~/$HOME}" && pwd) || fail "LOSCAR_DATA must be a directory or the name of a volume"
 fi
 [ -n "$has_workers" ] && essential='worker.*' || essential=server
 resolve_project runs/compose
@@ -47,6 +56,15 @@ quietly docker info
 export LOSCAR_USER=${LOSCAR_USER:-$user}
 settings=$(env | grep -E '^(LOSCAR_.*=.|COMPOSE_FILE=)' | sort | cksum)
 
+# Lets the run wait for all workers, because a short script would otherwise end before the slowest had started.
+count_workers() {
+    [ -n "$(containers worker --all)" ] || fail "the service 'worker' needs a container"
+    count=$(containers 'worker.*' --all | grep -c .)
+    export LOSCAR_WORKERS=${LOSCAR_WORKERS:-$count}
+    [ "$LOSCAR_WORKERS" -le "$count" ] ||
+        fail "the run would wait for LOSCAR_WORKERS=$LOSCAR_WORKERS of $count workers. Add some with ARGS='--scale worker=N'"
+}
+
 start_run() {
     local images=
     [ -z "$has_server" ] || [ -n "$LOSCAR_SERVER_IMAGE" ] || images=server
@@ -56,30 +74,36 @@ start_run() {
         # shellcheck disable=SC2086
         LOSCAR_REVISION=$(git rev-parse HEAD 2>/dev/null || true) quietly compose -f deploy/compose.images.yaml build $images
     fi
-    quietly compose down --remove-orphans
+    if [ -n "$has_server" ] && [ -n "$has_workers" ]; then
+        quietly compose down --remove-orphans
+    else # This machine may have both the server and a worker.
+        quietly compose rm --stop --force
+    fi
     # A task's workers on other machines keep their checkpoints under the run's name, so only the user can change it.
     if [ -n "$has_server" ] && [ -n "$has_workers$LOSCAR_COMMAND" ]; then
         quietly compose up --no-start "${arguments[@]}"
-        [ -z "$has_workers" ] || [ -n "$(containers worker --all)" ] || fail "the service 'worker' needs a container"
-        # The run waits for all workers, or a short script would end before the slowest had started.
-        [ -z "$has_workers" ] || export LOSCAR_WORKERS=${LOSCAR_WORKERS:-$(containers 'worker.*' --all | grep -c .)}
+        [ -z "$has_workers" ] || count_workers
         quietly compose run --rm -T --no-deps --entrypoint python server /opt/loscar/bin/select_run.py "$LOSCAR_RUN_NAME"
         grep -E '^(Not resuming|Starting|Resuming) [^ ]*[.,]( |$)' <<<"$output"
-        export LOSCAR_RUN_NAME=$(sed -nE 's/^(Starting|Resuming) ([^ ]*)\.$/\2/p' <<<"$output")
+        LOSCAR_RUN_NAME=$(sed -nE 's/^(Starting|Resuming) ([^ ]*)\.$/\2/p' <<<"$output")
+        export LOSCAR_RUN_NAME
     fi
     run_dir=$state_dir/${LOSCAR_RUN_NAME:-loscar}
-    rm -rf "$state_dir"/{failed,crashes,join-url} "$run_dir"/{files,done}
+    rm -rf "$state_dir"/{failed,crashes} "$run_dir"/{files,done,environment,unseen}
+    [ -z "$has_server" ] || rm -f "$state_dir/join-url"
     quietly compose up --detach "${arguments[@]}"
     # The containers create this directory, because their user may be another one.
     until [ -d "$state_dir" ]; do poll; done
-    echo "$settings" >"$state_dir/settings"
+    echo "$settings" >"$state_dir/settings-${essential%.*}"
 }
 
 # Waits for a moment. If a container has failed, pauses the run and exits with that container's exit code.
 poll() {
     sleep 1
     if [ ! -e "$state_dir/failed" ]; then
-        [ -z "$(containers "$essential")" ] && [ ! -e "$run_dir/done" ] && ! is_finished || return 0
+        # After the workers have ended, the server may need a minute to write the report of a large model.
+        [ -z "$(containers "$essential")" ] && [ -z "$(find "$run_dir/done" -mmin -1 2>/dev/null)" ] || return 0
+        ! is_finished || return 0
         echo "The containers have stopped before the end of the run. To continue it, repeat the command." >&2
         exit 143
     fi
@@ -98,20 +122,25 @@ is_finished() {
     [ -z "$has_server" ] || { [ -e "$run_dir/summary.json" ] && [ -e "$run_dir/report.html" ]; }
 }
 
-running=$(containers "$essential" | sed -n 1p)
-if [ -n "$running" ]; then
-    run_name=$(setting_of "$running" LOSCAR_RUN_NAME)
-    run_dir=$(project_of "$running")/.loscar/${run_name:-loscar}
+previous=$(containers "$essential" --all | sed -n 1p)
+if [ -n "$previous" ]; then
+    run_name=$(setting_of "$previous" LOSCAR_RUN_NAME)
+    run_dir=$(project_of "$previous")/.loscar/${run_name:-loscar}
+    [ "$settings" != "$(cat "${run_dir%/*}/settings-${essential%.*}" 2>/dev/null)" ] || has_same_settings=1
 fi
-if [ -z "$running" ] || is_finished || [ -e "${run_dir%/*}/failed" ]; then
+if [ -n "$has_same_settings" ] && [ -e "$run_dir/unseen" ] && is_finished; then
+    echo "The run that you were following has finished. To start another one, repeat the command."
+elif [ -z "$(containers "$essential")" ] || is_finished || [ -e "${run_dir%/*}/failed" ]; then
     start_run
-elif [ "$settings" = "$(cat "${run_dir%/*}/settings" 2>/dev/null)" ]; then
+elif [ -n "$has_same_settings" ]; then
+    echo "Run ${run_dir##*/} is in progress. To start over, run 'make down' and set a new LOSCAR_RUN_NAME."
     [ "${#arguments[@]}" = 0 ] || LOSCAR_RUN_NAME=$run_name quietly compose up --detach --no-recreate "${arguments[@]}"
 else
     fail "a run with other settings is in progress. Repeat its settings to scale or follow it, or pause it with 'make down'"
 fi
+rm -f "$run_dir/unseen"
 
-if [ -n "$has_server" ]; then
+if [ -n "$has_server" ] && ! is_finished; then
     until [ -e "$state_dir/join-url" ]; do poll; done
     address=$(docker port "$(containers server)" 8080 | sed -n 1p)
     echo "Dashboard: http://$address/#token=$(sed 's|.*/[^.]*\.||' "$state_dir/join-url")"
@@ -120,10 +149,12 @@ fi
 [ -z "$is_detached" ] || exit 0
 
 # The main worker prints what `loscar launch` would. For a task, the server's log has the progress.
-[ -n "$has_workers" ] && [ -n "$LOSCAR_COMMAND" -o -z "$has_server" ] && service=worker || service=server
+[[ -n $has_workers && (-n $LOSCAR_COMMAND || -z $has_server) ]] && service=worker || service=server
 followed=$(containers $service --all | sed -n 1p)
 trap 'kill "$follower" 2>/dev/null || true' EXIT
-trap 'echo; echo "The run continues. Repeat the command to follow it, or pause it with: make down"; exit 130' INT
+trap 'touch "$run_dir/unseen"
+    echo; echo "The run continues. Repeat the command to follow it, or pause it with: make down"; exit 130' INT
+! is_finished || docker logs --tail 30 "$followed"
 until is_finished; do
     if ! kill -0 "$follower" 2>/dev/null; then # The log ends whenever its container restarts.
         docker logs --follow ${follower:+--tail 0} "$followed" &

@@ -82,6 +82,8 @@ configure_server() {
     option --shard "${LOSCAR_SHARD:-}"
     option --advertise "${LOSCAR_ADVERTISE:-}"
     options+=(--resume)
+    # The server prints its join URL, which is a secret, and logs everything else to standard error.
+    [ -z "${LOSCAR_ADVERTISE:-}" ] || exec >/dev/null
     if [ -n "${LOSCAR_COMMAND:-}" ]; then
         [[ $extra == *--no-split-work* ]] || options+=(--split-work)
         extra=${extra//--no-split-work/}
@@ -122,7 +124,7 @@ configure_command() {
     done
     bash -n -c "$LOSCAR_COMMAND" || fail "LOSCAR_COMMAND is not a valid command line"
     if [[ $LOSCAR_COMMAND =~ [\;\&\|\<\>*$'\n']|^[A-Za-z0-9_]+= ]]; then
-        command=(-- bash -c "$LOSCAR_COMMAND")
+        command=(-- bash -o pipefail -c "$LOSCAR_COMMAND")
     else
         eval "command=(-- $LOSCAR_COMMAND)"
     fi
@@ -138,21 +140,21 @@ configure_command() {
 # shellcheck disable=SC2053  # The variable holds a pattern.
 is_main_worker() { [[ $name == ${LOSCAR_MAIN_WORKER:-*} ]]; }
 
-# Installs the project's requirements in an environment that extends the image's. Later runs reuse it.
+# Installs the project's requirements in `environment`, which extends the image's. Later runs reuse it.
 install_requirements() {
-    local requirements=requirements.txt environment digest
+    local requirements=requirements.txt packages digest
     if [ ! -f $requirements ]; then
         grep -qs '^\[project\]' pyproject.toml || return 0
         requirements=$tmp/requirements.txt
         python /opt/loscar/bin/requirements.py >"$requirements"
     fi
-    local packages=lib/$(ls /opt/loscar/lib)/site-packages
+    packages=lib/$(ls /opt/loscar/lib)/site-packages
     digest=$({
         ls "/opt/loscar/$packages"
         find . -maxdepth 2 \( -path '*requirements*.txt' -o -name pyproject.toml \) -exec cat {} +
     } | sha256sum)
     environment=$HOME/environment-${digest:0:12}
-    if is_main_worker && [ ! -e "$environment/complete" ]; then
+    if [ ! -e "$environment/complete" ]; then
         echo "Installing the project's requirements."
         python -m venv --clear --without-pip "$environment"
         echo "import site; site.addsitedir('/opt/loscar/$packages')" >"$environment/$packages/image.pth"
@@ -162,7 +164,19 @@ install_requirements() {
             ${TORCH_INDEX_URL:+--extra-index-url "$TORCH_INDEX_URL"} || fail "the requirements cannot be installed"
         touch "$environment/complete"
     fi
-    wait_for_file "$environment/complete"
+}
+
+# The main worker installs the requirements once for all workers, including those that start later.
+activate_environment() {
+    local environment=
+    if is_main_worker; then
+        install_requirements
+        echo "$environment" >"$run_dir/environment.part"
+        mv "$run_dir/environment.part" "$run_dir/environment"
+    fi
+    wait_for_file "$run_dir/environment"
+    environment=$(<"$run_dir/environment")
+    [ -n "$environment" ] || return 0
     export PATH=$environment/bin:$PATH PYTHON_EXEC=$environment/bin/python # The second is for torchrun.
     loscar=(python -P -m loscar_cli)
 }
@@ -236,10 +250,12 @@ else
     [[ $threads =~ ^([1-9][0-9]*)?$ ]] || fail "LOSCAR_THREADS must be a positive integer, got '$threads'"
     [ -z "$threads" ] || export OMP_NUM_THREADS=$threads
     [ -z "${LOSCAR_AWAITS_UPLOAD:-}" ] || wait_for_file "$state_dir/uploaded"
-    [ -z "$project" ] || install_requirements
+    [ -z "$project" ] || activate_environment
     if [ -z "${LOSCAR_COMMAND:-}" ]; then
         configure_task
     elif [ -e "$run_dir/summary.json" ]; then
+        [ -e "$run_dir/done" ] || ! is_main_worker ||
+            fail "the script did not reach its end after training. The final model is $run_dir/model.safetensors"
         echo "Run ${run_dir##*/} has finished. Set LOSCAR_RUN_NAME to start another one."
         exit 0
     else

@@ -10,7 +10,15 @@ namespace=$2
 kube() { kubectl --namespace "$namespace" "$@"; }
 on_server() { kube exec loscar-server-0 -- "$@"; }
 
-[ -d "$manifests/overlays/$overlay" ] || fail "OVERLAY must be one of: $(ls "$manifests/overlays" | xargs)"
+# Waits for a moment, and fails if a pod cannot run and so cannot report its own failure.
+poll() {
+    sleep 2
+    pods=$(kube get pods --selector app.kubernetes.io/name=loscar 2>&1) || return 0
+    failed=$(kube get job "${workers[@]}" --output 'jsonpath={.items[*].status.failedIndexes}') || return 0
+    [[ -z $failed && ! $pods =~ ImagePullBackOff|InvalidImageName|CrashLoopBackOff ]] || fail "a pod cannot run:"$'\n'"$pods"
+}
+
+[ -d "$manifests/overlays/$overlay" ] || fail "OVERLAY must be one of: $(cd "$manifests/overlays" && echo *)"
 reject_unused_settings '^NAME=' "$manifests/base/options.env"
 require_project_for_command
 resolve_project runs/kubernetes
@@ -30,13 +38,17 @@ END
 kubectl get namespace "$namespace" >/dev/null 2>&1 || kubectl create namespace "$namespace"
 kube get secret loscar-token >/dev/null 2>&1 ||
     openssl rand -hex 32 | kube create secret generic loscar-token --from-file=token=/dev/stdin
-if ! kube diff -k "$scratch" >/dev/null 2>&1; then
-    on_server rm -f .loscar/{uploaded,failed} "$run_dir/files" 2>/dev/null || true
+# With unchanged settings, only follow the run, even if it has been scaled since.
+checksum=$(kubectl kustomize "$scratch" | cksum)
+applied=$(kube get job,statefulset "${workers[@]}" --output 'jsonpath={.items[*].metadata.annotations.checksum}')
+if [ "$checksum" != "$applied" ]; then
+    on_server rm -f .loscar/{uploaded,failed} "$run_dir"/{files,environment} 2>/dev/null || true
     kube delete job,statefulset --selector app.kubernetes.io/name=loscar --cascade=foreground >/dev/null
     kube apply -k "$scratch" >/dev/null
+    kube annotate job,statefulset "${workers[@]}" "checksum=$checksum" >/dev/null
 fi
 echo "Starting $LOSCAR_RUN_NAME. If this takes long, see: kubectl --namespace $namespace get pods"
-until on_server test -d .loscar 2>/dev/null; do sleep 2; done
+until on_server test -d .loscar 2>/dev/null; do poll; done
 if ! on_server test -e .loscar/uploaded 2>/dev/null; then
     (cd "$LOSCAR_PROJECT" && find . -mindepth 1 -maxdepth 1 ! -name .loscar ! -name .git ! -name .venv ! -name venv -print0 |
         tar -cf - --null -T -) | kube exec --stdin loscar-server-0 -- sh -c 'tar -x && touch .loscar/uploaded'
@@ -53,7 +65,7 @@ until status=$(on_server sh -c "cat .loscar/failed || { test -e $run_dir/report.
             follower=$!
         fi
     fi
-    sleep 2
+    poll
 done
 if [ -n "$status" ]; then
     kube logs --selector app.kubernetes.io/name=loscar --prefix --tail 5 >&2 || true

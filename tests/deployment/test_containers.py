@@ -39,7 +39,7 @@ def run_up(directory: Path, settings: str) -> subprocess.CompletedProcess[str]:
     (directory / "deploy").mkdir(exist_ok=True)
     for file in (*DEPLOY.glob("*.sh"), *DEPLOY.glob("compose*.yaml")):
         shutil.copy(file, directory / "deploy")
-    (directory / "docker").write_text('#!/bin/sh\necho "$@" >>calls\n[ "$2" != down ]\n')
+    (directory / "docker").write_text('#!/bin/sh\necho "$@" >>calls\n[ "$2" != down ] && [ "$2" != rm ]\n')
     (directory / "docker").chmod(0o755)
     command = ["env", "-i", f"PATH={directory}:{os.environ['PATH']}", *settings.split(), "deploy/up.sh"]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=60)
@@ -69,6 +69,7 @@ def test_make_up_builds_only_the_default_images_in_use(settings: str, builds: li
         ("COMPOSE_FILE=deploy/compose.server.yaml LOSCAR_LINK=wan", "LOSCAR_LINK has no effect"),
         ("COMPOSE_FILE=deploy/compose.server.yaml", "set LOSCAR_COMMAND or LOSCAR_TASK"),
         ("LOSCAR_COMMAND=true", "LOSCAR_COMMAND needs LOSCAR_PROJECT"),
+        ("LOSCAR_DATA=./missing", "LOSCAR_DATA must be a directory"),
         ("LOSCAR_PROJECT=.", "LOSCAR_PROJECT needs a command"),
         ("LOSCAR_PROJECT=missing LOSCAR_COMMAND=true", "must be a writable directory"),
     ],

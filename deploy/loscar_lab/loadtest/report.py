@@ -12,7 +12,7 @@ from loscar_lab.output import format_table, open_chart
 
 ADVICE = {
     "server": "Give the server a faster core of its own, or divide the model among shards.",
-    "link": "A faster server would gain little.",
+    "link": "A faster server would gain little on the slowest link.",
     "load generator": "The server may carry more: run the test from another or a faster machine.",
 }
 

@@ -49,7 +49,9 @@ class Stage:
     bottleneck: str
 
     def meets(self, limit_s: float | None) -> bool:
-        return limit_s is None or (self.round_s["p95"] <= limit_s and not self.errors["stalled_workers"])
+        """Return whether the rounds were fast enough. Rounds that a worker misses have no time, so few may occur."""
+        has_failed = self.errors["stalled_workers"] or self.errors["missed_rounds"] > 0.05 * self.rounds * self.workers
+        return limit_s is None or (self.round_s["p95"] <= limit_s and not has_failed)
 
 
 def measure_stage(

@@ -79,7 +79,7 @@ def test_overlay_combination_is_consistent(
     for server in servers.values():
         result = entry(server["command"], server["environment"])
         assert result.returncode == 0, result.stderr
-        words = result.stdout.split()
+        words = result.stderr.split()
         assert "--insecure" not in words
         if "monitoring" in chosen:
             assert words[words.index("--metrics") + 1] == "0.0.0.0:9500"

@@ -97,6 +97,8 @@ def test_script_trains_with_delay_unequal_cpus_and_an_added_worker(host: Host) -
         pytest.param({"COMMAND": "python trian.py"}, "can't open file", marks=pytest.mark.ci),
         ({"COMMAND": "pyton train.py"}, "pyton: no such program"),
         ({"COMMAND": "kill -9 $$$$; true"}, "has failed with exit code 137"),
+        ({"COMMAND": "python trian.py | cat"}, "has failed with exit code 2"),
+        ({"WORKERS": "4"}, "would wait for LOSCAR_WORKERS=4 of 1 workers"),
         ({"DENSITY": "7"}, "--density must be in (0, 1], got 7"),
         ({"LINK": "rtt=fast"}, "rtt must be a duration"),
         ({"PARTITION": "by-label"}, "LOSCAR_PARTITION applies only to a task"),
@@ -106,7 +108,7 @@ def test_wrong_setting_is_an_error_without_a_restart_loop(settings: dict[str, st
     (host.project / "requirements.txt").unlink()
     assert message in output_of(host.make_up(ONE_WORKER, **settings), status=2)
     for details in map(inspect, host.stack.containers()):
-        assert details["State"]["Status"] == "exited"
+        assert details["State"]["Status"] in ("created", "exited")
         assert details["RestartCount"] <= (2 if "137" in message else 0)
 
 
@@ -129,3 +131,13 @@ def test_task_ends_with_its_summary_and_accuracy(host: Host) -> None:
     output = output_of(host.make_up(ONE_WORKER, COMMAND="", TASK="digits", ROUNDS="100"))
     assert "Finished in" in output
     assert "test accuracy 0.9" in output
+
+
+def test_run_that_has_finished_after_ctrl_c_is_shown_instead_of_repeated(host: Host) -> None:
+    up = host.make_up(ONE_WORKER)
+    up.wait_for_output("Installing", DEADLINE_S)
+    os.killpg(up.pid, signal.SIGINT)
+    assert host.stack.wait_for_exit(host.stack.container("worker")) == 0
+    output = output_of(host.make_up(ONE_WORKER))
+    assert "Finished in" in output
+    assert "run-1/report.html" in output

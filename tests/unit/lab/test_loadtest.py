@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -124,8 +125,8 @@ def measure(server: RunStatus, generator_s: float, link: str = "none", num_stall
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.RANGE, 1000, WireDtype.INT8)
     workers: list[Any] = [SimpleNamespace(index=0, samples=10 * [RoundSample(plan, 1.0, 10**6, 10**6)])]
     workers += num_stalled * [SimpleNamespace(index=1, samples=[])]
-    start = Counters(0.0, [RunStatus()], [ProcessUsage(0, 0, 0)], {})
-    end = Counters(10.0, [server], [ProcessUsage(generator_s, 0, 0)], {})
+    start = Counters(0.0, [RunStatus()], [ProcessUsage(0, 0, 0)], {"missed_rounds": 0})
+    end = Counters(10.0, [server], [ProcessUsage(generator_s, 0, 0)], {"missed_rounds": 0})
     return measure_stage(LoadTestOptions(link=link), workers, start, end)
 
 
@@ -145,9 +146,10 @@ def test_bottleneck_is_the_largest_part_of_a_round(
     assert measure(server, generator_s, link).bottleneck == bottleneck
 
 
-def test_worker_without_a_round_misses_any_limit() -> None:
+def test_stalled_workers_and_missed_rounds_miss_any_limit() -> None:
     assert measure(RunStatus(), 1).meets(2.0)
     assert not measure(RunStatus(), 1, num_stalled=1).meets(2.0)
+    assert not replace(measure(RunStatus(round=10), 1), errors={"missed_rounds": 1, "stalled_workers": 0}).meets(2.0)
 
 
 @pytest.mark.parametrize(
