@@ -174,6 +174,7 @@ activate_environment() {
         echo "$environment" >"$run_dir/environment.part"
         mv "$run_dir/environment.part" "$run_dir/environment"
     fi
+    [ -f requirements.txt ] || [ -f pyproject.toml ] || return 0
     wait_for_file "$run_dir/environment"
     environment=$(<"$run_dir/environment")
     [ -n "$environment" ] || return 0
