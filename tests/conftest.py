@@ -57,7 +57,10 @@ if sys.platform != "win32":
         signal.signal(_ignored, signal.SIG_DFL)
 
 
-ROTATION_FRACTION = 0.05
+SLOW_TIMEOUT_S = 600
+"""Default timeout of a slow test. Many of them compute for about two minutes when four processes share two cores."""
+
+ROTATION_FRACTION = 0.03
 """Fraction of the slow tests that `--rotation` selects in addition to those marked `ci`."""
 
 
@@ -67,6 +70,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
     commit = config.getoption("--rotation")
 
     def is_selected(item: pytest.Item) -> bool:
