@@ -158,9 +158,9 @@ def test_command_without_training_and_misplaced_options_are_rejected(processes: 
     alone = processes.loscar("join", "--exit-on-finish")
     assert alone.wait() == ConfigError.exit_code
     assert "--exit-on-finish applies only to a command" in alone.err
-    unused = processes.loscar("join", "--metrics", "127.0.0.1:0", "--", "true")
+    unused = processes.loscar("join", "--download", "--", "true")
     assert unused.wait() == ConfigError.exit_code
-    assert "--metrics applies only to a task" in unused.err
+    assert "--download applies only to a task" in unused.err
     missing = processes.loscar("join", server.address, "--", "no-such-program")
     assert missing.wait() == ConfigError.exit_code
     assert "no-such-program" in missing.err

@@ -89,6 +89,7 @@ def test_single_worker_without_noise_finds_the_minimum() -> None:
 
     steps = 400
     optimizer = MixVR(model, lr=1 / (8 * steps), minibatch=lambda: loss)
+    optimizer._method = MixVr(schedule=MixVrSchedule.THEORY)
     optimizer.state[model.weight]["d"].copy_(scales)  # The initial gradient.
     losses = [float(optimizer.step(loss)) for _ in range(steps)]
     assert optimizer.param_groups[0]["t"] == steps + 1
