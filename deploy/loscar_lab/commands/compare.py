@@ -14,6 +14,7 @@ from loscar_cli import options
 from loscar_cli.commands.run import prepare_run
 from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
+from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
 from loscar_core.options import iter_options
@@ -55,7 +56,7 @@ def run(args: Namespace) -> int:
     require_torch()
     from loscar_lab.comparison import BASELINE, draw_comparison, find_common_loss, format_comparison
 
-    output = args.output or Path("runs") / time.strftime("%Y%m%d-%H%M%S-compare")
+    output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
     names = re.split(r",(?!\s*[\w-]+=)", args.method.replace(" ", ""))  # Commas also separate a method's options.
     plans = {name: _method_options(name, args, output) for name in names}
     runs = [_train(name, plan, simulate=args.simulate) for name, plan in plans.items()]
@@ -77,7 +78,8 @@ def run(args: Namespace) -> int:
     if args.json:
         print_json(result)
     else:
-        print(format_comparison(runs, level), f"Chart and reports: {output}", sep="\n")
+        print(format_comparison(runs, level))
+        print("Chart and reports:" if can_draw_charts() else "Reports:", output)
     if diverged := [run.method for run in runs if not run.curve]:
         raise DivergedError(f"training has diverged with {', '.join(diverged)}")
     return 0

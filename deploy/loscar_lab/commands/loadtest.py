@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
+from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, LimitMissedError
 from loscar_core.protocol.config import RunConfig
@@ -60,7 +61,7 @@ def run(args: Namespace) -> int:
     for server in servers:
         if not isinstance(server, JoinUrl):
             check_private_address(server)
-    output = args.output or Path("runs") / time.strftime("%Y%m%d-%H%M%S-loadtest")
+    output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-loadtest")
     with explain_write_error(f"--output {output}", ConfigError):
         output.parent.mkdir(parents=True, exist_ok=True)
     check_writable("--output", output, is_directory=True)
