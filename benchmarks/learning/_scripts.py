@@ -1,0 +1,279 @@
+"""Nine ordinary training scripts for `quality.py`. They do not call LOSCAR, and take only two small models from it.
+
+    python _scripts.py NAME DATA_DIR SEED SECONDS
+
+A script sleeps in its forward passes, so that its whole training would take SECONDS. It waits for the file `start`
+after its imports, keeps the completed fraction of its loop in `progress`, and writes `result.json`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn, optim
+from torch.nn import functional
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+
+from loscar.tasks.models import Gpt, ResNet
+
+VOCABULARY = 1024
+NUM_SECTIONS = 4
+
+Batch = tuple[Tensor, Tensor]
+
+
+def constant(_: float) -> float:
+    return 1.0
+
+
+def linear(progress: float) -> float:
+    return 1 - progress
+
+
+def warm_cosine(progress: float) -> float:
+    return min(1.0, 0.05 + 20 * progress) * (0.5 + 0.5 * math.cos(math.pi * progress))
+
+
+def cross_entropy(output: Any, targets: Tensor) -> Tensor:
+    return functional.cross_entropy(getattr(output, "logits", output).flatten(0, -2), targets.flatten())
+
+
+@dataclass
+class Recipe:
+    """A model and how it is trained.
+
+    Attributes:
+        draw: Returns random inputs and targets, given "train" or "validation", their number and a generator.
+        schedule: Returns the factor for the learning rate, given the completed fraction of the steps.
+        ema_decay: If it is not 0, the script evaluates a moving average of the weights.
+    """
+
+    model: nn.Module
+    optimizers: list[optim.Optimizer]
+    draw: Callable[[str, int, torch.Generator], Batch]
+    steps: int
+    batch_size: int
+    schedule: Callable[[float], float]
+    loss: Callable[[Any, Tensor], Tensor] = cross_entropy
+    accumulation: int = 1
+    max_grad_norm: float = 0.0
+    ema_decay: float = 0.0
+    validation_size: int = 2000
+
+    @torch.no_grad()
+    def validate(self, model: nn.Module) -> float:
+        inputs, targets = self.draw("validation", self.validation_size, torch.Generator().manual_seed(0))
+        losses = [self.loss(model.eval()(x), y) for x, y in zip(inputs.chunk(10), targets.chunk(10), strict=True)]
+        return torch.stack(losses).mean().item()
+
+
+def _text(path: Path, length: int, *, predicts_section: bool = False) -> Callable[..., Batch]:
+    """Return a sampler of passages, with their next tokens or with the section of the text that they come from."""
+    splits = torch.load(path)
+
+    def draw(split: str, count: int, generator: torch.Generator) -> Batch:
+        tokens = splits[split]
+        starts = torch.randint(len(tokens) - length, (count,), generator=generator)
+        passages = tokens[starts[:, None] + torch.arange(length + 1)].long()
+        return passages[:, :-1], starts * NUM_SECTIONS // len(tokens) if predicts_section else passages[:, 1:]
+
+    return draw
+
+
+def _images(path: Path) -> Callable[..., Batch]:
+    splits = torch.load(path)
+
+    def draw(split: str, count: int, generator: torch.Generator) -> Batch:
+        images, labels = splits[split]
+        chosen = torch.randint(len(labels), (count,), generator=generator)
+        return images[chosen].float() / 64 - 2, labels[chosen]
+
+    return draw
+
+
+def classifier(data: Path) -> Recipe:
+    """BERT classifier under `Trainer`, linear decay, 400 steps"""
+    from transformers import BertConfig, BertForSequenceClassification
+
+    sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
+    config = BertConfig(vocab_size=VOCABULARY, num_labels=NUM_SECTIONS, max_position_embeddings=32, **sizes)
+    model = BertForSequenceClassification(config)
+    optimizer = optim.AdamW(model.parameters(), 5e-4, weight_decay=0.0, fused=True)
+    draw = _text(data / "tokens.pt", 32, predicts_section=True)
+    return Recipe(model, [optimizer], draw, 400, 16, linear, max_grad_norm=1.0)
+
+
+def cnn(data: Path) -> Recipe:
+    """ResNet with BatchNorm and SGD, cosine decay, 600 steps"""
+    model = ResNet(10, (16, 32), 1, project=True, stem_stride=2)
+    optimizer = optim.SGD(model.parameters(), 0.1, momentum=0.9, weight_decay=5e-4)
+    return Recipe(model, [optimizer], _images(data / "cifar10.pt"), 600, 32, warm_cosine, validation_size=4000)
+
+
+def gpt(data: Path) -> Recipe:
+    """GPT from scratch, high rate, cosine decay, 800 steps"""
+    model = Gpt(128, context=32, width=64, layers=2, heads=2)
+    optimizer = optim.AdamW(model.parameters(), 5e-3, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
+    draw = _text(data / "characters.pt", 32)
+    return Recipe(model, [optimizer], draw, 800, 8, warm_cosine, max_grad_norm=1.0, validation_size=1000)
+
+
+def finetune(data: Path) -> Recipe:
+    """All weights of Pythia-14M, linear decay, 200 steps"""
+    from transformers import GPTNeoXForCausalLM
+
+    model = GPTNeoXForCausalLM.from_pretrained(data / "pythia").train()
+    optimizer = optim.AdamW(model.parameters(), 2e-4, fused=True)
+    draw = _text(data / "tokens.pt", 32)
+    return Recipe(model, [optimizer], draw, 200, 2, linear, max_grad_norm=1.0, validation_size=200)
+
+
+def mlp(data: Path) -> Recipe:
+    """MLP on MNIST, low constant rate, 3,000 steps"""
+    model = nn.Sequential(nn.Flatten(), nn.Linear(196, 128), nn.ReLU(), nn.Linear(128, 10))
+    optimizer = optim.Adam(model.parameters(), 1e-4, fused=True)
+    return Recipe(model, [optimizer], _images(data / "mnist.pt"), 3000, 32, constant, validation_size=10_000)
+
+
+def quickstart(_: Path) -> Recipe:
+    """The quickstart at a quarter of its width, high constant rate, accumulation, 400 steps"""
+
+    def draw(_: str, count: int, generator: torch.Generator) -> Batch:
+        numbers = torch.randint(100, (count, 16), generator=generator)
+        return numbers, numbers.argsort(stable=True).argsort()
+
+    layers = [nn.TransformerEncoderLayer(32, 4, 64, dropout=0.0, batch_first=True) for _ in range(2)]
+    model = nn.Sequential(nn.Embedding(100, 32), *layers, nn.Linear(32, 16))
+    optimizer = optim.AdamW(model.parameters(), 4e-3, fused=True)
+    return Recipe(model, [optimizer], draw, 400, 24, constant, accumulation=2, validation_size=1000)
+
+
+def lora(data: Path) -> Recipe:
+    """Pythia-14M with LoRA, cosine decay, 300 steps"""
+    from peft import LoraConfig, get_peft_model
+    from transformers import GPTNeoXForCausalLM
+
+    model = get_peft_model(GPTNeoXForCausalLM.from_pretrained(data / "pythia"), LoraConfig()).train()
+    optimizer = optim.AdamW([p for p in model.parameters() if p.requires_grad], 2e-3)
+    draw = _text(data / "tokens.pt", 32)
+    return Recipe(model, [optimizer], draw, 300, 2, warm_cosine, max_grad_norm=1.0, validation_size=200)
+
+
+def denoiser(data: Path) -> Recipe:
+    """Denoiser with an EMA, constant rate, 1,500 steps"""
+    draw_images = _images(data / "mnist.pt")
+
+    def draw(split: str, count: int, generator: torch.Generator) -> Batch:
+        images = draw_images(split, count, generator)[0].flatten(1) / 2
+        levels = torch.rand(count, 1, generator=generator)
+        return torch.cat([images + levels * torch.randn(images.shape, generator=generator), levels], 1), images
+
+    model = nn.Sequential(nn.Linear(197, 256), nn.SiLU(), nn.Linear(256, 256), nn.SiLU(), nn.Linear(256, 196))
+    optimizer = optim.AdamW(model.parameters(), 1e-3, fused=True)
+    return Recipe(model, [optimizer], draw, 1500, 32, constant, functional.mse_loss, ema_decay=0.99)
+
+
+def muon(data: Path) -> Recipe:
+    """GPT with Muon and AdamW, linear decay, 500 steps"""
+    model = Gpt(128, context=32, width=64, layers=2, heads=2)
+    matrices = [p for p in model.blocks.parameters() if p.ndim == 2]
+    others = [p for p in model.parameters() if not any(p is matrix for matrix in matrices)]
+    optimizers = [optim.Muon(matrices, 0.01), optim.AdamW(others, 3e-3, fused=True)]
+    return Recipe(model, optimizers, _text(data / "characters.pt", 32), 500, 8, linear, validation_size=1000)
+
+
+SCRIPTS = {f.__name__: f for f in (classifier, cnn, gpt, finetune, mlp, quickstart, lora, denoiser, muon)}
+HELD_OUT = ("lora", "denoiser", "muon")
+"""Never choose a rule or a constant by the results of these scripts."""
+
+
+class Machine:
+    """Slows the training passes of a model down to one in `pass_s` seconds, and counts them."""
+
+    def __init__(self, model: nn.Module, pass_s: float) -> None:
+        self.num_passes = 0
+        self._pass_s = pass_s
+        self._due_s = 0.0
+        last_layer = [module for module in model.modules() if isinstance(module, nn.Linear)][-1]
+        last_layer.register_forward_hook(lambda *_: self._on_pass())
+
+    def _on_pass(self) -> None:
+        if torch.is_grad_enabled():
+            self.num_passes += 1
+            time.sleep(max(0.0, self._due_s - time.monotonic()))
+            self._due_s = time.monotonic() + self._pass_s
+
+
+def wait_for_start() -> None:
+    Path("progress").write_text("0")
+    while not Path("start").exists():
+        time.sleep(0.02)
+
+
+def train_with_trainer(recipe: Recipe, seed: int) -> float:
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Progress(TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            Path("progress").write_text(str(state.global_step / recipe.steps))
+
+    inputs, targets = recipe.draw("train", recipe.steps * recipe.batch_size, torch.Generator().manual_seed(seed))
+    arguments = TrainingArguments(
+        max_steps=recipe.steps, per_device_train_batch_size=recipe.batch_size, seed=seed, disable_tqdm=True
+    )
+    trainer = Trainer(
+        recipe.model,
+        arguments,
+        train_dataset=[{"input_ids": x, "labels": y} for x, y in zip(inputs, targets, strict=True)],
+        optimizers=(recipe.optimizers[0], None),
+        callbacks=[Progress()],
+    )
+    wait_for_start()
+    trainer.train()
+    return recipe.validate(recipe.model)
+
+
+def train_in_loop(recipe: Recipe, seed: int) -> float:
+    model, generator = recipe.model, torch.Generator().manual_seed(seed)
+    schedulers = [
+        optim.lr_scheduler.LambdaLR(optimizer, lambda step: recipe.schedule(step / recipe.steps))
+        for optimizer in recipe.optimizers
+    ]
+    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(recipe.ema_decay)) if recipe.ema_decay else None
+    wait_for_start()
+    for step in range(recipe.steps):
+        for _ in range(recipe.accumulation):
+            inputs, targets = recipe.draw("train", recipe.batch_size, generator)
+            (recipe.loss(model(inputs), targets) / recipe.accumulation).backward()
+        if recipe.max_grad_norm:
+            nn.utils.clip_grad_norm_(model.parameters(), recipe.max_grad_norm)
+        for optimizer, scheduler in zip(recipe.optimizers, schedulers, strict=True):
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        if average is not None:
+            average.update_parameters(model)
+        if step % (recipe.steps // 100) == 0:
+            Path("progress").write_text(str(step / recipe.steps))
+    return recipe.validate(model if average is None else average)
+
+
+def main(name: str, data: Path, seed: int, duration_s: float) -> None:
+    torch.manual_seed(seed)
+    recipe = SCRIPTS[name](data)
+    total_passes = recipe.steps * recipe.accumulation
+    machine = Machine(recipe.model, duration_s / total_passes)
+    loss = train_with_trainer(recipe, seed) if name == "classifier" else train_in_loop(recipe, seed)
+    Path("result.json").write_text(json.dumps({"loss": loss, "share": machine.num_passes / total_passes}))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]))
