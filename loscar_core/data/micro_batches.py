@@ -198,6 +198,12 @@ class MicroBatchCursor:
             return 1.0
         return max(1.0, (ranges[-1][0] - ranges[0][0]) / total_length(ranges[:-1]))
 
+    def share_of_step(self, step: int) -> float:
+        """Return the fraction of the current step that this worker has yet to compute, or 0 if it is not known."""
+        end = (step + 1) * TICKS_PER_STEP
+        ranges = takewhile(lambda ticks: ticks[0] < end <= self.assignment.frontier, self.upcoming)
+        return sum(min(stop, end) - start for start, stop in ranges) / TICKS_PER_STEP
+
     def make_report(self, per_step: int) -> MicroBatchReport:
         """Return a report with the loop's position and its work, to which the caller adds the remaining fields."""
         trained = self._trained[:MAX_MICRO_BATCHES_PER_STEP]

@@ -91,7 +91,7 @@ def test_an_attached_loop_reports_the_loss_of_its_backward_passes(processes: Pro
     model = nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
     with loscar.attach(server.address) as attached:
-        for value, step in enumerate((plain, accumulated, scaled_after_an_overflow, with_other_passes), 1):
+        for value, step in enumerate((plain, accumulated, scaled_after_an_overflow, with_other_passes), 10):
             for _ in range(LOSS_WINDOW_STEPS):
                 step(lambda: model(torch.ones(4)).sum() * 1e-9 + value, optimizer)  # noqa: B023
             assert attached.session is not None

@@ -414,12 +414,12 @@ class Session:
                 ).with_hint("finish such a calibration on one machine, and start the run from its weights")
 
     def _count_step(self) -> None:
-        loss = self._backward_losses.pop_loss()
+        losses = self._backward_losses.pop_losses()
         is_needed = self.steps > self._reported_loss_step + 1  # Some loops report only rarely.
         is_needed &= self.steps > 0 or not self._step_counter.began_within_step
-        if loss is not None and is_needed and not self._step_counter.is_step_skipped and not self.finished:
+        if losses and is_needed and not self._step_counter.is_step_skipped and not self.finished:
             stats = self._servers.stats
-            stats.losses.add(loss if stats.loss_factor == 1 else loss * stats.loss_factor)
+            stats.losses.add(self._backward_losses.combine(losses, stats.pass_weights))
         if self._step_counter.is_step_skipped:
             if self.internals.servers is not None and not self.finished:
                 with self._servers.stats.count_overhead():

@@ -233,19 +233,19 @@ class LoopGate:
         self._refuse_step_in_backward()
         closure: Any = args[0] if args else kwargs.get("closure")
         losses: list[Any] = []
-        rates = ExitStack()
+        undo = ExitStack()
 
         def run_closure() -> Any:
             if losses and self.loop is not None:
                 self.loop.on_closure_repeated(optimizer)
             losses.append(closure())
-            if len(losses) == 1 and not self._begin_step(optimizer, rates):
+            if len(losses) == 1 and not self._begin_step(optimizer, undo):
                 raise _SkippedStepError
             return losses[-1]
 
         if callable(closure):
             args, kwargs = ((run_closure, *args[1:]), kwargs) if args else (args, {**kwargs, "closure": run_closure})
-        elif not self._begin_step(optimizer, rates):
+        elif not self._begin_step(optimizer, undo):
             return None
         self._is_in_step = True
         try:
@@ -254,7 +254,7 @@ class LoopGate:
             return losses[0]
         finally:
             self._is_in_step = False
-            rates.close()
+            undo.close()
 
     @disable_dynamo
     def _refuse_step_in_backward(self) -> None:
@@ -262,8 +262,8 @@ class LoopGate:
             self.loop.refuse(*STEP_IN_BACKWARD)
 
     @disable_dynamo
-    def _begin_step(self, optimizer: Optimizer, rates: ExitStack | None = None) -> bool:
-        """Return whether `optimizer` should change the parameters. Closing `rates` restores its learning rates."""
+    def _begin_step(self, optimizer: Optimizer, undo: ExitStack | None = None) -> bool:
+        """Return whether `optimizer` should change the parameters. Closing `undo` restores its settings."""
         session, loop = self._session, self.loop
         assert session is not None
         assert loop is not None
@@ -274,11 +274,8 @@ class LoopGate:
         was_idle = not loop.has_run_model and session.internals.ranks is None
         session.internals.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
         loop.has_run_model = False
-        factor = splitter.learning_rate_factor(optimizer) if applies and splitter is not None else 1.0
-        for group in optimizer.param_groups:
-            if rates is not None and factor != 1 and group.get("lr") is not None:
-                rates.callback(group.__setitem__, "lr", group["lr"])
-                group["lr"] = group["lr"] * factor
+        if applies and splitter is not None and undo is not None:
+            splitter.scale_step(optimizer, undo)
         return applies
 
     def _after_step(self, optimizer: Optimizer) -> None:

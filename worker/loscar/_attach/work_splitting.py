@@ -9,12 +9,16 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import BatchHasher
+from loscar._attach.step_scaling import MAX_STEPS_PER_UPDATE, OptimizerScaler, scale_running_statistics
+from loscar._torch.private_api import NormBase
 from loscar.session import Session
 from loscar_core.data.micro_batches import (
     MAX_HELD_MICRO_BATCHES,
@@ -39,10 +43,10 @@ MAX_REGULAR_LOOKAHEAD_S = 30.0
 """Bounds of how far ahead a worker knows its micro-batches. A long time hides outages, but a failure affects more."""
 
 LOOKAHEAD_RUN_FRACTION = 0.05
-"""The lookahead grows with the time since joining, so that a failure or a change of speed affects little of a run."""
+"""The lookahead grows with the run's time, so that a failure or a change of speed affects little of a run.
 
-MAX_STEPS_PER_UPDATE = 4.0
-"""An update makes up for at most this many of the script's steps, because a much higher learning rate diverges."""
+A late joiner uses the same time. With a shorter lookahead than the others, it would get its work in bursts.
+"""
 
 POLL_INTERVAL_S = 0.1
 OUTAGE_WARNING_S = 5.0
@@ -136,11 +140,15 @@ class WorkSplitter:
         self._skip_timer = _PassTimer()
         self._running_timer: _PassTimer | None = None
         self._pass_started_s = 0.0
-        self._joined_s = time.perf_counter()
         self._min_lookahead_s = MIN_LOOKAHEAD_S
         self._num_passes = 0
         self._num_computed = 0
         self._step_weights: list[float] = []  # The results of `begin_pass` in the current step.
+        self._step_share = 0.0
+        self._scalers: WeakKeyDictionary[Optimizer, OptimizerScaler] = WeakKeyDictionary()
+        self._buffers = session.internals.flat_model.buffers
+        self._norm_layers = [m for m in session.internals.flat_model.module.modules() if isinstance(m, NormBase)]
+        self._scaled_statistics = ExitStack()
         self._table.follows_micro_batches = True
 
     @property
@@ -189,10 +197,15 @@ class WorkSplitter:
             self._table.make_micro_batch_report = self._make_report
             self._cursor.pass_empty_ticks(batch.step * TICKS_PER_STEP)
             is_own = self._wait_for_assignment(batch)
+            if not any(self._step_weights[: batch.index]):
+                self._step_share = self._cursor.share_of_step(batch.step)
             self._cursor.begin(batch.step, batch.index, self._per_step, is_own=is_own)
             stride = self._cursor.stride if is_own else 0.0
             start, stop = next(iter(self._cursor.upcoming), (0, 0))
             self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
+            self._buffers.keeps_moving_averages = is_own or (stop > 0 and self._num_computed > 0)
+        self._scaled_statistics.close()
+        scale_running_statistics(self._norm_layers, round(stride), self._scaled_statistics)
         self._num_passes += 1
         self._num_computed += is_own
         if is_own and self._num_computed == EFFICIENCY_CHECK_PASSES:
@@ -200,7 +213,8 @@ class WorkSplitter:
         self._running_timer = self._compute_timer if is_own else self._skip_timer
         self._pass_started_s = self._busy_s()
         self._stats.work.on_pass(batch.step, self._per_step, is_own=is_own)
-        weight = min(stride, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
+        weight = is_own / self._step_share if self._step_share else stride
+        weight = min(weight, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
         self._step_weights[batch.index :] = [weight]
         return weight
 
@@ -261,7 +275,7 @@ class WorkSplitter:
 
     @property
     def _lookahead_s(self) -> float:
-        regular_s = LOOKAHEAD_RUN_FRACTION * (time.perf_counter() - self._joined_s)
+        regular_s = LOOKAHEAD_RUN_FRACTION * self._stats.elapsed_s
         network_s = max(self._min_lookahead_s, 4 * (self._connection.rtt_s or 0.0))
         compute_s = self._compute_timer.mean_s
         slow_start_s = self._num_computed * compute_s  # The first estimates of the speeds are rough.
@@ -287,8 +301,8 @@ class WorkSplitter:
     def on_update(self, *, applies: bool) -> None:
         """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
         self._stats.work.on_update(applies=applies)
-        if any(self._step_weights):
-            self._stats.loss_factor = len(self._step_weights) / sum(self._step_weights)
+        self._scaled_statistics.close()
+        self._stats.pass_weights = tuple(self._step_weights)
         if applies and self._running_timer is self._skip_timer:
             self._stop_timer()  # The update is no cost of skipping.
         with self._table.condition:
@@ -306,18 +320,17 @@ class WorkSplitter:
         assignment = self._cursor.assignment
         return max(1.0, 1 / (assignment.largest_share * assignment.cells_per_step))
 
-    def learning_rate_factor(self, optimizer: Optimizer) -> float:
-        """Return the factor by which an update makes up for the steps that this worker omits.
-
-        The server averages the updates, and expects that of the fastest worker to have the full length. The factor
-        follows the linear scaling rule for SGD (Goyal et al., arXiv 1706.02677), and the square root rule for adaptive
-        optimizers (Malladi et al., arXiv 2205.10287).
-        """
-        steps = min(round(4 * self._steps_per_update) / 4, MAX_STEPS_PER_UPDATE)  # Each new rate may be compiled.
-        return steps if isinstance(optimizer, SGD) else float(steps**0.5)
+    def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
+        """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
+        if optimizer not in self._scalers:
+            self._scalers[optimizer] = OptimizerScaler(optimizer, self._cursor.position // TICKS_PER_STEP)
+        with self._table.condition:
+            own_stride = max(1.0, self._cursor.stride / self._cursor.assignment.cells_per_step)
+        self._scalers[optimizer].scale(optimizer, self._steps_per_update, own_stride, undo)
 
     def finish(self) -> None:
         """Tell the server that the script's loop has ended, and wait for the run's final model."""
+        self._scaled_statistics.close()
         if self._session.finished or self._session.closed or self._stats.draining:
             return
         self.has_ended_run = True

@@ -109,7 +109,7 @@ class TrainingStats:
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
         draining: Whether the worker has stopped training and waits for the end of the run.
         losses: The recent training losses.
-        loss_factor: Turns the sum of a step's backpropagated losses into the loss that the script would have alone.
+        pass_weights: In a run that splits work, the factor for the loss of each pass of the last step; 0 if skipped.
         work: Measures the worker's share of the run.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
@@ -125,7 +125,7 @@ class TrainingStats:
         self.overhead_s = 0.0
         self.draining = False
         self.losses = LossMeter()
-        self.loss_factor = 1.0
+        self.pass_weights: tuple[float, ...] = ()
         self.work = WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
         self.num_edits = 0
         self.script_steps: list[int] = []  # See `ContributionBuilder`.

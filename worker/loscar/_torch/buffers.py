@@ -64,16 +64,25 @@ class BufferSync:
 
     An integer that float32 cannot represent exactly is split into several elements of the vector, called digits.
 
+    Args:
+        trainable: The model's trainable parameters, by which moving averages of the weights are recognized.
+
     Attributes:
         size: Number of elements in the vector.
+        keeps_moving_averages: Whether merges leave running statistics and moving averages of the weights alone. If all
+            workers read the same data, a merge would only replace them with older values.
     """
 
-    def __init__(self, refs: Sequence[TensorRef] = ()) -> None:
+    def __init__(self, refs: Sequence[TensorRef] = (), trainable: Iterable[TensorSpec] = ()) -> None:
         starts = tensor_offsets(ref.spec for ref in refs)
         self.size = starts[-1]
         self._entries = [(ref, slice(*bounds)) for ref, bounds in zip(refs, pairwise(starts), strict=True)]
         self._global_values = np.zeros(self.size, np.float32)  # The global model's buffers at the last load.
         self._warned = False
+        self.keeps_moving_averages = False
+        originals = {(spec.name.rpartition(".")[2], spec.shape) for spec in trainable}
+        copies = (ref for ref in refs for key, shape in originals if ref.key.endswith(key) and ref.spec.shape == shape)
+        self._moving_averages = {*map(id, copies), *(id(ref) for ref in refs if isinstance(ref.owner, NormBase))}
 
     def copy_to(self, add: Callable[[Tensor, slice], None]) -> None:
         """Pass all buffers to `add(values, positions)` as flat float32 tensors on their own devices.
@@ -103,7 +112,10 @@ class BufferSync:
         def is_unchanged(span: slice) -> bool:
             return np.array_equal(values[span].view(np.int32), previous[span].view(np.int32))
 
-        spans = {id(ref): span for ref, span in self._entries if not (only_changed and is_unchanged(span))}
+        kept = self._moving_averages if self.keeps_moving_averages else ()
+        spans = {id(ref): span for ref, span in self._entries}
+        if only_changed:
+            spans = {key: span for key, span in spans.items() if key not in kept and not is_unchanged(span)}
         for group, digits in self._group_tensors([entry for entry in self._entries if id(entry[0]) in spans]):
             group_values = np.concatenate([values[spans[id(ref)]] for ref, _ in group])
             host = torch.from_numpy(group_values if digits == 1 else join_floats_into_integers(group_values, digits))

@@ -137,7 +137,6 @@ class FlatModel:
         buffers, self._frozen, non_persistent = classify_tensors(
             module, set(extra_buffers), sizes, sync_frozen=sync_frozen
         )
-        self.buffers = BufferSync(buffers)
         names = StateDictNames(module)
         trained_specs = tuple(names.describe_trained(make_tensor_spec(unwrapped_name(module, n), p)) for n, p in named)
         buffer_specs = tuple(names.describe(ref.spec) for ref in buffers)
@@ -155,6 +154,7 @@ class FlatModel:
         self.constraints = WeightConstraints(self.parameters, self.shadow_weights.trains_model)
         self._views: list[FlatModel] = []
         self.change_detector = ModelChangeDetector(module, dict(named))
+        self.buffers = BufferSync(buffers, self.layout.parameters)
         synced = {spec.name for spec in self.layout.buffers}
         unsynced = [ref for ref in self._frozen if ref.spec.name not in synced]
         self.frozen_check = FrozenTensorCheck(unsynced + non_persistent, self.layout.frozen, self.layout.non_persistent)

@@ -38,6 +38,9 @@ class BackwardLossObserver:
         self._losses: list[Tensor] = []
         self._scaled_step_losses: list[Tensor] = []  # Of the step that a gradient scaler has completed last.
         self._scale: Tensor | None = None
+        self._previous: tuple[Tensor, int] | None = None  # The last step's sum of losses and number of passes.
+        self._first_count = 0
+        self._undivided_votes: Tensor | int = 0
         self._thread_id = threading.get_ident()
 
     def watch(self, patches: Patches) -> None:
@@ -46,14 +49,36 @@ class BackwardLossObserver:
         patches.replace(GradScaler, "scale", self._on_scale)
         patches.replace(GradScaler, "update", self._on_scaler_update)
 
-    def pop_loss(self) -> Tensor | None:
-        """Return the sum of the losses since the last call, which is the loss of a step with accumulated gradients."""
+    def pop_losses(self) -> list[Tensor]:
+        """Return the losses of the backward passes since the last call."""
         self._thread_id = threading.get_ident()  # A loop may run in another thread than the call of `join`.
         losses = self._losses or self._scaled_step_losses
         self._losses, self._scaled_step_losses = [], []
-        if len(losses) <= 1:
-            return losses[0] if losses else None
-        return torch.stack([loss.to(losses[0].device, torch.float32) for loss in losses]).sum()
+        return losses
+
+    def combine(self, losses: Sequence[Tensor], pass_weights: Sequence[float]) -> Tensor:
+        """Return the loss of a step, on a scale that does not change with the number of its passes.
+
+        Some loops divide their losses by that number, and others do not. When the number changes, this method assumes
+        whichever keeps the loss more continuous.
+
+        Args:
+            pass_weights: The factor by which each pass's loss was multiplied, or nothing if all passes were computed.
+        """
+        weights = pass_weights if any(pass_weights) else [1.0] * len(losses)
+        count = len(weights)
+        total = torch.stack([loss.to(losses[0].device, torch.float32) for loss in losses]).sum() * (
+            count / sum(weights)
+        )
+        (previous, previous_count), self._previous = self._previous or (total, count), (total, count)
+        self._first_count = self._first_count or count
+        if count != previous_count:
+            previous = previous.to(total.device)
+            is_undivided = (total * (previous_count / count) - previous).abs() < (total - previous).abs()
+            self._undivided_votes += 2 * is_undivided - 1
+        if count == self._first_count:
+            return total
+        return total * (self._first_count / count) ** (self._undivided_votes > 0)
 
     @disable_dynamo
     def _on_backward(self, run: Callable[..., Any], outputs: Sequence[Any], *args: Any, **kwargs: Any) -> Any:

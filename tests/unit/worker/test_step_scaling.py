@@ -1,0 +1,102 @@
+"""A worker that takes only some of a script's steps makes up for the others, and stays stable."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from torch import nn, optim
+
+from loscar._attach.step_scaling import WARMUP_UPDATES, OptimizerScaler, scale_running_statistics
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.loop_observer import BackwardLossObserver
+from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchCursor
+
+
+def descend(make: Callable[..., optim.Optimizer], stride: float, first_step: int = 0) -> list[dict[str, Any]]:
+    """Minimize x²/2 from x = 1, and return the optimizer's settings and x for each update."""
+    x = nn.Parameter(torch.ones(2, 2))
+    optimizer, updates = make([x]), []
+    scaler, own_settings = OptimizerScaler(optimizer, first_step), dict(optimizer.param_groups[0])
+    for _ in range(100):
+        x.grad = x.detach().clone()
+        with ExitStack() as undo:
+            scaler.scale(optimizer, stride, stride, undo)
+            optimizer.step()
+            updates.append(optimizer.param_groups[0] | {"x": x[0, 0].item()})
+        assert optimizer.param_groups[0] == own_settings
+    return updates
+
+
+@pytest.mark.parametrize(
+    ("make", "stride", "expected"),
+    [
+        (optim.AdamW, 1, {"lr": 1e-4, "betas": (0.9, 0.999)}),
+        (optim.AdamW, 4, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
+        (optim.AdamW, 100, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
+        (partial(optim.SGD, momentum=0.5), 4, {"lr": 2e-4 * 15 / 8, "momentum": 1 / 16}),
+        (optim.Muon, 4, {"lr": 2e-4, "momentum": 0.95**4}),
+        (partial(optim.RMSprop, momentum=0.5), 4, {"lr": 2e-4, "momentum": 0.5}),
+    ],
+)
+def test_rate_and_momentum_are_scaled_during_the_step(make: Any, stride: int, expected: dict[str, Any]) -> None:
+    settings = descend(partial(make, lr=1e-4), stride)[-1]
+    for name, value in expected.items():
+        assert settings[name] == pytest.approx(value)
+
+
+@pytest.mark.parametrize("stride", [2, 4])
+@pytest.mark.parametrize(("lr", "momentum"), [(1.2, 0.0), (1.9, 0.0), (1.0, 0.9), (3.0, 0.9)])
+def test_sgd_that_is_stable_alone_stays_stable(lr: float, momentum: float, stride: int) -> None:
+    """The limit of stability is 2 (1 + momentum)."""
+    assert abs(descend(partial(optim.SGD, lr=lr, momentum=momentum), stride)[-1]["x"]) < 0.1
+
+
+@pytest.mark.parametrize(("first_step", "first_rate"), [(0, 1e-3), (1000, 1e-3 / WARMUP_UPDATES)])
+def test_new_optimizer_warms_up_only_in_a_trained_model(first_step: int, first_rate: float) -> None:
+    updates = descend(optim.Adam, 1, first_step)
+    assert (updates[0]["lr"], updates[WARMUP_UPDATES]["lr"]) == pytest.approx((first_rate, 1e-3))
+
+
+def test_one_batch_moves_running_statistics_as_far_as_the_batches_that_it_stands_for() -> None:
+    alone, scaled, batch = nn.BatchNorm1d(2), nn.BatchNorm1d(2), torch.randn(8, 2) + 5
+    for _ in range(3):
+        alone(batch)
+    with ExitStack() as undo:
+        scale_running_statistics([scaled, nn.BatchNorm1d(2, momentum=None)], 3, undo)
+        scaled(batch)
+    torch.testing.assert_close(scaled.running_mean, alone.running_mean)
+    assert scaled.momentum == alone.momentum
+
+
+def test_merge_keeps_moving_averages_but_replaces_other_buffers() -> None:
+    model: Any = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2))
+    model.register_buffer("ema_weight", model[0].weight.detach().clone())
+    model.register_buffer("codebook", torch.zeros(5))
+    buffers, before = FlatModel(model).buffers, copy.deepcopy(model.state_dict())
+    buffers.keeps_moving_averages = True
+    buffers.load(torch.full((buffers.size,), 7.0).numpy(), only_changed=True)
+    assert [name for name, value in model.state_dict().items() if not value.equal(before[name])] == ["codebook"]
+
+
+@pytest.mark.parametrize("divides", [False, True])
+def test_reported_loss_does_not_change_with_the_accumulation(divides: bool) -> None:
+    observer = BackwardLossObserver()
+    for count in (1, 1, 2, 3, 4, 2):
+        assert observer.combine([torch.tensor(6 / count if divides else 6.0)] * count, ()).item() == pytest.approx(6)
+
+
+@pytest.mark.parametrize(
+    ("held", "frontier", "share"), [([(0, 6)], 8, 1.0), ([(1, 2), (3, 5)], 5, 0.5), ([(0, 1)], 3, 0.0)]
+)
+def test_share_of_a_step_is_exact_once_the_whole_step_is_assigned(held: Any, frontier: int, share: float) -> None:
+    """With the mean share instead, a burst of micro-batches doubled the gradient after a late join."""
+    cursor, quarter = MicroBatchCursor(), TICKS_PER_STEP // 4
+    ticks = tuple((start * quarter, stop * quarter) for start, stop in held)
+    cursor.on_assignment(MicroBatchAssignment(frontier * quarter, ticks))
+    assert cursor.share_of_step(0) == share
