@@ -60,6 +60,7 @@ class ScheduledWorker:
         advanced_s: Server time at which the loop's position last changed.
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_trained: Whether the worker has trained a micro-batch, so that it no longer skips forward to the others.
+        is_excluded: Whether its link is so slow that it gets only the ticks that no other worker can take.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
     """
@@ -71,6 +72,7 @@ class ScheduledWorker:
     held: list[TickRange] = field(default_factory=list)
     disconnected_s: float | None = None
     has_trained: bool = False
+    is_excluded: bool = False
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
     settings: dict[str, str] = field(default_factory=dict)
 
@@ -282,10 +284,12 @@ class MicroBatchScheduler:
             start = gap_start
             while start < gap_stop:
                 stop = min(gap_stop, _next_boundary(start, cells_per_step))
-                chosen = _choose(candidates, start, stop, horizon_s)
+                able = [candidate for candidate in candidates if candidate.worker.report.position <= start]
+                able = [candidate for candidate in able if not candidate.worker.is_excluded] or able
+                chosen = _choose(able, start, stop, horizon_s)
                 if chosen is None and start == requester.report.position:
                     # Its loop waits at these ticks, so its queue of later ones would never get shorter.
-                    chosen = next(candidate for candidate in candidates if candidate.worker is requester)
+                    chosen = next((candidate for candidate in able if candidate.worker is requester), None)
                 if chosen is not None:
                     self._grant(chosen, start, stop)
                 elif start >= requester.report.position:
@@ -329,9 +333,8 @@ class MicroBatchScheduler:
         return worker.has_trained or bool(remaining) or not self.loop_end
 
 
-def _choose(candidates: list[_Candidate], start: int, stop: int, horizon_s: float) -> _Candidate | None:
+def _choose(able: list[_Candidate], start: int, stop: int, horizon_s: float) -> _Candidate | None:
     """Return the worker that can begin the ticks [start, stop) first, or None if none can by `horizon_s`."""
-    able = [candidate for candidate in candidates if candidate.worker.report.position <= start]
     # If loops with larger micro-batches have joined, the rest of a cell suits only a loop with the smaller ones.
     fitting = [c for c in able if all(_next_boundary(t - 1, c.worker.cells_per_step) == t for t in (start, stop))]
     available = (candidate for candidate in fitting or able if candidate.has_room)

@@ -113,7 +113,7 @@ class RunConfig:
         allows_auto=True,
     )
     outer_step: OuterStepMode = option(
-        OuterStepMode.AUTO, "even out the singular values of averaged matrix updates: auto or off", "MODE"
+        OuterStepMode.AUTO, "whiten the averaged updates and add momentum: auto or off", "MODE"
     )
     method: str = option(
         "loscar", "the training method, built-in or package.module:Class; :KEY=VALUE,… sets its options", "NAME"

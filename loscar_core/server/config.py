@@ -45,6 +45,8 @@ class ServerLimits:
         deadline_latency_factor: How long a round waits for a worker, as a multiple of that worker's median latency.
         slot_ttl_s: Seconds for which a worker's slot stays reserved after it has left.
         max_backlog_rounds: Number of undelivered rounds after which a worker gets a catch-up instead of the aggregates.
+        min_sync_workers: Number of workers that must remain in the synchronous rounds if one becomes a straggler. A
+            single one would have nobody to average with.
         file_allocator: Allocates a zeroed float32 array of the given size in a file; returns None if there is no space.
         initial_model: Source of the initial model, or None to take it from a worker.
         sizes: Bucket and chunk sizes, which must equal those of the workers.
@@ -75,6 +77,7 @@ class ServerLimits:
     deadline_latency_factor: float = 4.0
     slot_ttl_s: float = 600.0
     max_backlog_rounds: int = 8
+    min_sync_workers: int = 2
     file_allocator: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
     initial_model: InitialModelSource | None = field(default=None, compare=False, repr=False)
     sizes: TransferSizes = TransferSizes()

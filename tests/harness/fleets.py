@@ -52,6 +52,7 @@ class FaultyFleet(FleetSimulation):
 
     Args:
         lr_factor: Multiplies the learning rate, given the worker's index and the fraction of the run that is over.
+        report: Turns the loss of a step into the loss that the worker reports, or None.
 
     Attributes:
         errors: The error of each worker that has failed, by index.
@@ -65,10 +66,12 @@ class FaultyFleet(FleetSimulation):
         steps: int = 300,
         link: str = LINK,
         lr_factor: Callable[[int, float], float] = lambda *_: 1.0,
+        report: Callable[[float], float | None] = float,
         config: dict[str, Any] | None = None,
         **plan: Any,
     ) -> None:
         self.errors: dict[int, LoscarError] = {}
+        self._report = report
 
         def schedule(index: int, progress: float) -> float:
             return task.lr * (1 - 0.9 * progress) * lr_factor(index, progress)
@@ -104,6 +107,23 @@ class FaultyFleet(FleetSimulation):
                 self._events.call_later(1.0, partial(self._network.connect, worker))
 
         self._events.call_at(at_s, kill)
+
+    def edit_weights(self, index: int, at_s: float, factor: float) -> None:
+        """Let a worker's loop multiply its weights at this time."""
+
+        def edit() -> None:
+            session = self._workers[index].session
+            session.flat_model.load_parameters(factor * session.flat_model.read_parameters())
+            session.stats.num_edits += 1
+
+        self._events.call_at(at_s, edit)
+
+    def _end_step(self, worker: Any) -> None:
+        if worker.is_running:
+            if (loss := self._report(worker.trainer.step().item())) is not None:
+                worker.session.stats.losses.add(loss)
+            worker.session.record_step()
+            self._on_step_boundary(worker)
 
     def _run_next_event(self) -> None:
         try:

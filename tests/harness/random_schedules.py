@@ -144,6 +144,7 @@ class _Schedule:
             recovery_timeout_s=100.0,
             start_delay_s=1.0,
             slot_ttl_s=20.0,
+            min_sync_workers=1,  # Stragglers then occur in more of the schedules.
             max_backlog_rounds=chaos.backlog,
         )
         limits = replace(limits, **chaos.limits)  # type: ignore[arg-type]

@@ -52,6 +52,7 @@ class SlowLink(Cluster):
             recovery_timeout_s=60.0,
             start_delay_s=0.5,
             slot_ttl_s=30.0,
+            min_sync_workers=min(2, workers - 1),
             **(limits or {}),
         )
         settings: Any = {"seed": 5} | config

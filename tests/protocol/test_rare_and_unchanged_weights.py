@@ -79,7 +79,13 @@ RARE_ROW_CASES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "straggler and int2": ({}, {"link": STRAGGLING, "config": {"wire_dtype": WireDtype.INT2}}),
     "straggler with an expert": ({"interleaved": False, "weight_decay": 0.01}, {"link": STRAGGLING}),
 }
-MAX_RATIO_WITH_NOISE = {"weight decay and int2": 1.45, "long rows": 1.2, "straggler and int2": 1.45, "int1": 1.2}
+MAX_RATIO_WITH_NOISE = {
+    "weight decay and int2": 1.45,
+    "long rows": 1.2,
+    "straggler and int2": 1.45,
+    "int1": 1.2,
+    "straggler": 1.15,
+}
 """On interleaved rows, the error of int2 can hide a slow worker, and the outer step amplifies that of int1."""
 
 

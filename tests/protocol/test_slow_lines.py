@@ -81,7 +81,7 @@ def test_donor_that_delivers_only_the_smallest_chunks_is_not_replaced() -> None:
 
 @pytest.mark.parametrize(("is_limited", "state"), [(True, MemberState.STRAGGLER), (False, MemberState.ACTIVE)])
 def test_moderately_slow_worker_becomes_a_straggler_only_if_it_is_limited(is_limited: bool, state: MemberState) -> None:
-    server = ScriptedServer(config={"local_steps": None}).start(1, 2)
+    server = ScriptedServer(config={"local_steps": None}, limits={"min_workers": 2, "min_sync_workers": 1}).start(1, 2)
     server.member(2).hello = replace(server.member(2).hello, is_bandwidth_limited=is_limited)
     while server.round < 20 and server.member(2).state is MemberState.ACTIVE:
         for peer in (1, 2):
@@ -93,7 +93,7 @@ def test_moderately_slow_worker_becomes_a_straggler_only_if_it_is_limited(is_lim
 
 
 def test_limited_worker_with_a_long_latency_delays_only_one_round() -> None:
-    server = ScriptedServer(config={"local_steps": None}).start(1, 2)
+    server = ScriptedServer(config={"local_steps": None}, limits={"min_workers": 2, "min_sync_workers": 1}).start(1, 2)
     server.member(2).hello = replace(server.member(2).hello, is_bandwidth_limited=True)
     server.contribute(1)
     server.tick(server.now + 30)

@@ -477,17 +477,18 @@ def test_final_round_waits_for_a_straggler_that_missed_a_round() -> None:
     assert AuditRecords.from_cluster(run).run_audit().failures == []
 
 
-def test_final_round_waits_for_a_straggler_at_most_the_round_timeout() -> None:
+@pytest.mark.parametrize(("message_s", "waits"), [(25.0, True), (35.0, False)])
+def test_final_round_waits_for_a_straggler_as_long_as_its_data_arrives(message_s: float, waits: bool) -> None:
     run = SlowLink()
     run.run_until_straggler()
     run.machine.limits = run.machine.handler.limits = run.machine.handler.aggregator.limits = replace(
         run.limits, round_timeout_s=30.0
     )  # type: ignore[union-attr]
     run.run_for(5)
-    run.slow_s = 25.0  # Its last progress now takes minutes.
+    run.slow_s = message_s  # Its last progress now takes minutes.
     run.stop()
     run.run_for(40)
-    assert all(w.finished for w in run.fast_workers)
+    assert all(w.finished for w in run.fast_workers) != waits
     run.run_until_finished()
     assert run.slow_worker.live.tobytes() == run.replica.vector.tobytes()
 
@@ -506,7 +507,7 @@ def test_worker_with_slow_first_steps_is_not_demoted() -> None:
     server = ScriptedServer(
         num_parameters=64,
         config=automatic,
-        limits={"min_workers": 2},
+        limits={"min_workers": 2, "min_sync_workers": 1},
         sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),
     ).start(1, 2)
     for late_s in (3.0, 3.0, None, None, None, None, None, None, None, None, 0.0, 0.0, 0.0):
@@ -525,7 +526,7 @@ def test_very_large_model_needs_many_slow_rounds_for_a_demotion(slow_rounds: int
     server = ScriptedServer(
         num_parameters=64,
         config=automatic,
-        limits={"min_workers": 2},
+        limits={"min_workers": 2, "min_sync_workers": 1},
         sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),
     ).start(1, 2)
     for late_s in [0.0] * 16 + [5.0] * slow_rounds:

@@ -65,7 +65,6 @@ class BucketSum:
         received: CRC of each contribution, or `ALL_ZERO_BUCKET_CRC`.
         norms: `block_norms` of each contribution that has parameter values.
         weights: Weights of the contributions; None while the bucket is open.
-        agreements: The mean cosine between the contributions, once the aggregation has computed it.
         result: The encoded aggregate; None while the bucket is open.
     """
 
@@ -75,7 +74,6 @@ class BucketSum:
     received: dict[int, int] = field(default_factory=dict)
     norms: dict[int, Floats] = field(default_factory=dict)
     weights: BucketWeights | None = None
-    agreements: list[float] = field(default_factory=list)
     result: AggregateChunk | None = None
 
     @property
@@ -116,7 +114,7 @@ class BucketSum:
         slots = self.included
         updates = [self.updates[slot] for slot in slots]
         norms = [self.norms.get(slot) for slot in slots]
-        aggregate(self.weights, updates, self.bucket.size, norms, out, self.agreements.append)
+        aggregate(self.weights, updates, self.bucket.size, norms, out)
 
     def close(self, result: AggregateChunk) -> None:
         """Store the encoded aggregate, and free the contributions."""
@@ -141,6 +139,8 @@ class RoundAccumulator:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
             than the selection, and is None until it is needed.
         reopened: Whether the round was restarted with other members.
+        momentum: The outer step's moving average, float32 of shape (num_parameters,). Closing a bucket updates it.
+        straggler_buffers: Further weights and changes for the mean of the buffers, by bucket start and worker name.
     """
 
     def __init__(
@@ -163,6 +163,8 @@ class RoundAccumulator:
         self.buckets = plan.buckets(seed, num_parameters, replica.buffers.size, limits.sizes)
         self.residual_storage = reusable_array
         self.reopened = False
+        self.momentum: Floats | None = None
+        self.straggler_buffers: Mapping[int, Mapping[str, tuple[float, Floats]]] = {}
         self._new_buffers: list[tuple[Bucket, Floats]] = []  # The closed buckets of buffers that have changed.
         self._sums = [
             BucketSum(bucket, WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype) for bucket in self.buckets
@@ -233,10 +235,6 @@ class RoundAccumulator:
     def weights(self) -> list[BucketWeights]:
         """Return the weights of each closed bucket."""
         return [state.weights for state in self._sums if state.weights is not None]
-
-    def agreements(self) -> list[float]:
-        """Return the mean cosine between the contributions for each closed bucket that has one."""
-        return [cosine for state in self._sums for cosine in state.agreements]
 
     @property
     def aggregate_bytes(self) -> int:
@@ -336,6 +334,9 @@ class RoundAccumulator:
     def _aggregate(self, state: BucketSum, out: Floats) -> None:
         """Write the update of the global model for the bucket of `state` into `out`."""
         state.aggregate(out)
+        if state.weights is not None and state.weights.outer_step is not None:
+            assert self.momentum is not None
+            state.weights.outer_step.apply(out, self.momentum[self.indexer][state.bucket.start : state.bucket.stop])
 
     def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
         """Return the updates, by slot, that show who has trained the rows at the coordinates `selected`."""
@@ -390,7 +391,9 @@ class RoundAccumulator:
         assert state.weights is not None
         weights = dict(zip(state.included, state.weights.buffer_weights, strict=True))
         changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]
-        if not changed:
+        others = self.straggler_buffers.get(state.bucket.start, {}).values()
+        entries = [*((weights[slot], state.updates[slot].decode()) for slot in changed), *others]
+        if not entries:
             return None
-        changes = [state.updates[slot].decode() for slot in changed]
-        return average_buffers(changes, [weights[slot] for slot in changed], sum(weights.values()), current)
+        total_weight = sum(weights.values()) + sum(weight for weight, _ in others)
+        return average_buffers([values for _, values in entries], [w for w, _ in entries], total_weight, current)

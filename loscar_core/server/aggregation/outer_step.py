@@ -1,4 +1,4 @@
-"""The outer step: shrinks the dominant directions of each aggregated matrix update, and lengthens the others.
+"""The outer step: shrinks what oscillates in the aggregated updates, and lengthens what persists.
 
 A few singular directions dominate the update of a weight matrix. They are the steep ones, in which the workers already
 oscillate, while the many flat directions move too little. IsoLoCo (Horoi et al., arXiv 2607.03011) therefore gives all
@@ -7,11 +7,19 @@ of a block, scaled to unit length in U, it computes
 
     V = (U Uᵀ)^(-7/8) U            an exponent of -1/2 would make the singular values equal; this one trained better
     cᵢ = cos(Uᵢ, Vᵢ)               1 for a row that is unrelated to the others
-    gᵢ ← min(b, 1/cᵢ³) ‖gᵢ‖ Vᵢ / ‖Vᵢ‖
+    gᵢ ← min(b, 1/cᵢ⁴) ‖gᵢ‖ Vᵢ / ‖Vᵢ‖
 
 A row grows only as far as it has turned away from the dominant directions, so an update whose spectrum is flat already
-hardly changes. The limit b grows with the optimizer steps in the update, and with the workers' agreement. A value that
-is zero stays zero. The constants were chosen by measurement (docs/concepts/algorithm.md).
+hardly changes.
+
+A dominant direction can also be steady progress, for which k workers need the sum of their updates instead of the mean.
+Progress persists over time, whereas oscillation cancels. The step therefore adds a moving average m of the unchanged
+aggregates Δ, as far as Δ continues its direction. For each block of 512 values:
+
+    a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   add c (1 - 1/k) a m min(1, ‖Δ‖ / ‖m‖)
+
+The last factor lets the momentum follow a decaying learning rate. A value of Δ that is zero stays zero. The constants
+were chosen by measurement (docs/development/design.md).
 
 Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Audits and
 simulations recompute it, however. The module therefore uses no LAPACK, and it rounds the factors of each matrix product
@@ -28,6 +36,7 @@ from math import prod
 import numpy as np
 from numpy.typing import NDArray
 
+from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, block_norms
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout, tensor_offsets
 from loscar_core.units import ceil_div
@@ -38,29 +47,19 @@ BLOCK_ROWS = 32
 MAX_BLOCK_ROWS = 2 * BLOCK_ROWS
 """Upper limit of that number. A matrix with at most this many columns, such as a LoRA factor, is transposed first."""
 
-WHITENING_EXPONENT = 7 / 8
-GAIN_EXPONENT = 3
+LONG_ROW_EXPONENTS, SHORT_ROW_EXPONENTS = (7 / 8, 4), (1 / 2, 3)
+"""The exponents of U Uᵀ and of cᵢ. The smallest singular values of short rows are mostly chance."""
 
 MIN_LONG_ROW = 128
-"""Shorter rows get the exponent 1/2. Their smallest singular values are mostly chance, and must not dominate."""
 
-MAX_GAIN = 2.5
-"""Upper limit of b, which updates of 32 steps reach."""
+MAX_GAIN = 2.0
+"""The limit b for aggregates of at least 16 steps. With fewer steps, a gain acts like a higher learning rate."""
 
 WARMUP_SWEEPS = 4
-"""The step fades in over this many averages of the model. The first updates are large and mostly signal."""
+"""The whitening fades in over this many averages of the model. The first updates are large and mostly signal."""
 
-GAIN_AGREEMENT = 0.05, 0.11
-"""Rows are lengthened more while the mean cosine between the workers' updates rises from the first value to the second.
-
-Updates that are unrelated are only noise, as they are when SGD has converged at a constant rate.
-"""
-
-FADING_AGREEMENT = 0.25, 0.6
-"""The whole step fades out while that cosine rises from the first value to the second.
-
-Directions on which the workers agree are progress and not oscillation, so shrinking them would slow down learning.
-"""
+MOMENTUM_RATE, MOMENTUM_GAIN = 0.2, 5.5
+"""The constants r and c."""
 
 NUM_SQUARINGS = 11
 """Eigenvalues of U Uᵀ below MAX_BLOCK_ROWS / 2^NUM_SQUARINGS, which is 3% of their mean, all get about equal gains."""
@@ -97,37 +96,45 @@ class OuterStep:
     Attributes:
         matrices: The matrices that the bucket holds, at positions relative to the bucket.
         max_gain: Largest factor by which a row is lengthened (b), at least 1.
-        strength: Weight of the new update, in [0, 1]. The rest of the weight goes to the unchanged update.
+        strength: Weight of the whitened update, in [0, 1]. The rest of the weight goes to the unchanged update.
+        total_speed: Sum of the workers' speeds relative to the fastest (k).
     """
 
     matrices: tuple[MatrixSpan, ...]
     max_gain: float
     strength: float = 1.0
+    total_speed: float = 1.0
 
     @classmethod
-    def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...]) -> OuterStep:
-        """Return the step for an update of `steps` optimizer steps, in a run that has averaged `sweeps` times."""
+    def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...], total_speed: float = 1.0) -> OuterStep:
+        """Return the step for updates of `steps` optimizer steps in total, after `sweeps` outer steps on the model."""
         max_gain = min(MAX_GAIN, max(1.0, steps / 2) ** (1 / 3))
-        return cls(matrices, max_gain, min(1.0, sweeps / WARMUP_SWEEPS))
+        return cls(matrices, max_gain, min(1.0, sweeps / WARMUP_SWEEPS), total_speed)
 
-    def apply(self, update: Floats, agreement: float | None = None) -> None:
-        """Change `update`, the bucket's aggregate as a contiguous float32 vector, in place.
+    def apply(self, update: Floats, momentum: Floats) -> None:
+        """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
+        gain = MOMENTUM_GAIN * (1 - 1 / max(1.0, self.total_speed))
+        lengths, old_lengths = block_norms(update), block_norms(momentum)
+        with np.errstate(over="ignore", invalid="ignore"):
+            products = np.add.reduceat(update * momentum, np.arange(0, update.size, QUANTIZATION_BLOCK_SIZE))
+            cosines = safe_ratio(products, lengths * old_lengths)
+            momentum += np.float32(MOMENTUM_RATE) * (update - momentum)
+            gains = gain * cosines.clip(0, 1) * safe_ratio(lengths, block_norms(momentum)).clip(max=1)
+        extra = np.nan_to_num(gains).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size]
+        extra *= momentum
+        extra *= update != 0
+        self.whiten(update)
+        update += extra
 
-        Args:
-            agreement: Mean cosine between the workers' updates, or None if there is only one update.
+    def whiten(self, update: Floats) -> None:
+        """Even out the singular values of the matrices in `update`, a contiguous float32 vector, in place.
 
         Example:
             >>> update = np.float32([3, 1, 3, -1])  # Two rows that agree in their first column.
-            >>> OuterStep((MatrixSpan(0, 4, width=2),), max_gain=1.0).apply(update)
+            >>> OuterStep((MatrixSpan(0, 4, width=2),), max_gain=1.0).whiten(update)
             >>> update.round().tolist()
             [2.0, 2.0, 2.0, -2.0]
         """
-        strength, max_gain = self.strength, self.max_gain
-        if agreement is not None:
-            strength = float(np.interp(agreement, FADING_AGREEMENT, (strength, 0)))
-            max_gain = float(np.interp(agreement, GAIN_AGREEMENT, (1, max_gain)))
-        if strength == 0:
-            return
         for span in self.matrices:
             values, width = update[span.start : span.stop], span.width
             num_rows = ceil_div(span.first_column + values.size, width)
@@ -137,7 +144,7 @@ class OuterStep:
             blocks = np.zeros((num_blocks, ceil_div(num_rows, num_blocks), width), np.float32)
             filled = blocks.reshape(-1)[span.first_column :][: values.size]
             filled[:] = values
-            _whiten(blocks.transpose(0, 2, 1) if is_narrow else blocks, strength, max_gain)
+            _whiten(blocks.transpose(0, 2, 1) if is_narrow else blocks, self.strength, self.max_gain)
             np.multiply(filled, values != 0, out=values)
 
 
@@ -182,12 +189,13 @@ def _whiten(blocks: Floats, strength: float, max_gain: float) -> None:
     gram = (rows @ rows.transpose(0, 2, 1)).astype(np.float64) / _ROUNDED_NORM**2
     # A column of `rows` can be √(number of rows) times as long as a row.
     mixing_norm = _ROUNDED_NORM / blocks.shape[1] ** 0.5
-    mixing = _inverse_power(gram, WHITENING_EXPONENT if blocks.shape[2] >= MIN_LONG_ROW else 0.5)
+    exponent, gain_exponent = LONG_ROW_EXPONENTS if blocks.shape[2] >= MIN_LONG_ROW else SHORT_ROW_EXPONENTS
+    mixing = _inverse_power(gram, exponent)
     whitened = np.rint(mixing * safe_ratio(mixing_norm, _row_norms(mixing))).astype(np.float32) @ rows
 
     lengths = _row_norms(whitened)
     cosines = safe_ratio(_row_products(whitened, rows), lengths * _ROUNDED_NORM)
-    gains = 1 / np.clip(cosines**GAIN_EXPONENT, 1 / max_gain, 1)
+    gains = 1 / np.clip(cosines**gain_exponent, 1 / max_gain, 1)
     weights = strength * np.minimum(1, lengths * (MAX_NOISE_GAIN / (mixing_norm * _ROUNDED_NORM))) ** 2
     whitened *= safe_ratio(weights * gains, lengths) * norms
     blocks *= 1 - weights

@@ -218,4 +218,7 @@ class WorkerStepTracker:
     def is_idle(self, name: str) -> bool:
         """Return whether the worker took no step during the whole recent period over which speeds are compared."""
         record = self.records.get(name)
-        return record is not None and record.seen_at - record.stepped_at >= self._window
+        if record is None:
+            return False
+        # The open round does not count, because it may still have to collect the last steps.
+        return min(record.seen_at, self._clock - self._round_fraction) - record.stepped_at >= self._window

@@ -1,24 +1,18 @@
 """Adaptive aggregation: combines the workers' updates of one bucket into the update of the global model.
 
-The plain mean has two weaknesses. A slow worker dilutes the progress of a fast one, and the mean of k unrelated updates
-is shorter than each of them by a factor of √k. Let sᵢ be the speed of worker i relative to the fastest worker, and δᵢ
-its update. For each block of 512 values the server computes
+In the plain mean, a slow worker dilutes the progress of a fast one. Let sᵢ be the speed of worker i relative to the
+fastest worker, and δᵢ its update. For each block of 512 values the server computes
 
-    S = Σ √sᵢ δᵢ                                   the direction
-    r = Σ √sᵢ ‖δᵢ‖ / ‖S‖                           the disagreement of the k updates that are not zero
     L = max(Σ sᵢ³ ‖δᵢ‖ / Σ sᵢ⁴, Σ ‖δᵢ‖ / n)        the length of the fastest workers' updates
-    Δ = ρ L S / Σ √sᵢ ‖δᵢ‖                         with ρ = min(q^1.5, max(q, 3)) and q = max(1, min(r, k / r))
-
-The disagreement is 1 for equal updates and √k for unrelated ones. Above √k the updates oppose each other, as they do
-when workers hold different data. Extrapolating those makes training oscillate, so q falls back towards 1.
+    Δ = L Σ √sᵢ δᵢ / Σ √sᵢ ‖δᵢ‖
 
 The first term of L is a mean of ‖δᵢ‖ / sᵢ, the length that each update would have at full speed, with weights sᵢ⁴.
-With equal speeds and ρ = 1 the rule is the plain mean. The denominators of L also count workers whose updates will
+With equal speeds, the rule is the plain mean. The denominators of L also count workers whose updates will
 arrive later, so that their work is not applied twice. The second term of L is the mean length over the n working
 members. It bounds the harm of a false step count.
 
-A row that only some workers have trained (rare_rows.py) gets the mean of their updates instead. The outer step
-(outer_step.py) then reshapes the updates of the weight matrices.
+A row that only some workers have trained (rare_rows.py) gets the mean of their updates instead. The caller then
+applies the outer step (outer_step.py).
 
 The exponents were chosen by measurement (docs/concepts/algorithm.md). Decoupled DiLoCo (arXiv 2604.21428) has a related
 rule for whole tensors. The server and the audits share this module, so both compute the same bits.
@@ -26,7 +20,7 @@ rule for whole tensors. The server and the audits share this module, so both com
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -37,11 +31,6 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.server.aggregation.outer_step import OuterStep, safe_ratio
 
 UPDATE_NORM_EXPONENT = 4
-EXTRAPOLATION_EXPONENT = 1.5
-
-MAX_EXTRAPOLATION_FACTOR = 3.0
-"""Above this factor the aggregate is no longer than the workers' own updates. Larger factors diverge with many workers,
-because they also multiply the component on which all workers agree."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +47,6 @@ class BucketWeights:
         speeds: Each worker's speed relative to the fastest, in [0, 1], or None for the plain mean.
         min_weight: Factor that turns the sum of the updates' norms into a lower bound of the target norm: 1/n for n
             workers, or 0 for the stale update of a straggler.
-        extrapolation_exponent: Power of the disagreement by which the result is lengthened, to make up for updates
-            that point in different directions. With 0, the result is not lengthened.
         outer_step: The outer step that follows the weighted mean, or None.
         deferred_slots: The contributions that the bucket leaves out for now. They have no entry in the other tuples.
         rare_rows: For each update, the rare rows that it has trained, as half-open ranges of positions: start, stop,
@@ -70,14 +57,13 @@ class BucketWeights:
     total_weight: float
     speeds: tuple[float, ...] | None = None
     min_weight: float = 0.0
-    extrapolation_exponent: float = 0.0
     outer_step: OuterStep | None = None
     deferred_slots: tuple[int, ...] = ()
     rare_rows: tuple[tuple[int, ...], ...] = ()
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:
-        """Weight of each contribution in the mean of the buffers, which are never extrapolated."""
+        """Weight of each contribution in the mean of the buffers."""
         if self.speeds is None:
             return self.scales
         return tuple(speed * scale for speed, scale in zip(self.speeds, self.scales, strict=True))
@@ -89,7 +75,6 @@ def aggregate(
     size: int,
     known_norms: Sequence[Floats | None] | None = None,
     out: Floats | None = None,
-    on_agreement: Callable[[float], None] = lambda _: None,
 ) -> Floats:
     """Combine the workers' updates for one bucket by a speed-weighted, rescaled or a plain mean.
 
@@ -97,7 +82,6 @@ def aggregate(
         updates: One vector of `size` values per entry of `weights.scales`. `weights.rare_rows` iterates them twice.
         known_norms: `block_norms` of each update where the caller has computed them already, and otherwise None.
         out: Contiguous float32 array of shape (size,) that receives the result, or None to allocate one.
-        on_agreement: Called with the mean cosine between the updates, if the rule computes it.
 
     Returns:
         The update of the global model, a float32 array of shape (size,).
@@ -136,22 +120,11 @@ def aggregate(
     summed_length = weighted.sum(axis=0)
     target_length = np.maximum((stacked * length_weights).sum(axis=0), stacked.sum(axis=0) * weights.min_weight)
     factors = safe_ratio(target_length, summed_length, fill=1.0)
-    agreement = None
-    if weights.extrapolation_exponent and len(lengths) > 1:
-        total_length = block_norms(total)
-        if (agreement := _mean_cosine(weighted, total_length)) is not None:
-            on_agreement(agreement)
-        disagreement = safe_ratio(summed_length, total_length, fill=1.0)
-        disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
-        max_extrapolation = np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR)
-        factors *= np.minimum(disagreement**weights.extrapolation_exponent, max_extrapolation)
     blocks, rest = split_into_blocks(total)
     blocks *= factors[: len(blocks), np.newaxis].astype(np.float32)
     rest *= np.float32(factors[-1])
     if weights.rare_rows:
         _average_rare_rows(total, weights, updates)
-    if weights.outer_step is not None:
-        weights.outer_step.apply(total, agreement)
     return total
 
 
@@ -165,14 +138,3 @@ def _average_rare_rows(total: Floats, weights: BucketWeights, updates: Iterable[
             sums += row_weights * update.decode()
             weight_sums += row_weights
     np.divide(sums, weight_sums, out=total, where=weight_sums > 0)
-
-
-def _mean_cosine(lengths: np.ndarray, total_length: Floats) -> float | None:
-    """Return the weighted mean cosine between pairs of updates, from their block norms and those of their sum.
-
-    The result is None if the updates hardly overlap, or one of them is far longer than the others.
-    """
-    unrelated = np.square(lengths).sum()
-    parallel = np.square(lengths.sum(axis=0)).sum()
-    actual = np.square(total_length, dtype=np.float64).sum()
-    return float((actual - unrelated) / (parallel - unrelated)) if parallel > 1.001 * unrelated else None

@@ -7,28 +7,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-
-import numpy as np
+from dataclasses import replace
 
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
 from loscar_core.server.aggregation.outer_step import MatrixIndex, OuterStep
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
-from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, UPDATE_NORM_EXPONENT, BucketWeights
+from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
 
 MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
-BATCH_SIZE_AGREEMENT = 0.3, 0.45
-"""Batch sizes cease to count while the mean cosine between the updates rises from the first value to the second.
+MIN_TOTAL_SPEED_SPLIT_WORK = 1.1
+"""Below this sum of relative speeds, a script counts as training alone, and stays as its author has tuned it."""
 
-Updates that agree are not limited by gradient noise. The batches then exceed the critical batch size, above which only
-more steps bring more progress (McCandlish et al., arXiv 1812.06162).
-"""
+MAX_FLEET_GAIN = 4.0
+"""The mean of k workers has less noise, so the outer step may lengthen it k times as much, up to this factor."""
 
 
 class ContributionWeighting:
@@ -45,21 +42,13 @@ class ContributionWeighting:
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
         self._splits_work = config.split_work
-        self._agreement = 0.0  # Moving average over about two sweeps.
-        self._batch_size_exponent = 1.0
+        self._outer_sweeps = 0.0
         self._matrices = None if config.setting_without_outer_step else MatrixIndex(layout)
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names)
         self.guard.retain_workers(names)
-
-    def on_round_committed(self, plan: RoundPlan, agreements: Sequence[float]) -> None:
-        """Record the mean cosine between the workers' updates in each bucket that has one."""
-        if agreements:
-            rate = plan.count / self._num_parameters / 2
-            self._agreement += rate * (sum(agreements) / len(agreements) - self._agreement)
-            self._batch_size_exponent = float(np.interp(self._agreement, BATCH_SIZE_AGREEMENT, (1, 0)))
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent work, leaving out workers whose updates are being discarded."""
@@ -89,9 +78,7 @@ class ContributionWeighting:
             selected = bucket.size * plan.count / self._num_parameters if plan.is_top_k else bucket.size
             updates = {name: size * self.work.stale_update_discount(name) for name, size in rms_by_worker.items()}
             fraction = selected / self._num_parameters
-            # A scattered selection samples all tensors in every round.
-            coverage = fraction if plan.selection is SelectionKind.RANGE else selected / plan.count
-            self.guard.check_updates(updates, len(workers), fraction, coverage, is_last=plan.kind.ends_training)
+            self.guard.check_updates(updates, len(workers), fraction, is_last=plan.kind.ends_training)
         verdict = self.guard.verdict
         suspects = {name for name in workers if verdict(name) is not Verdict.ACCEPT}
         rms_by_worker = {name: size for name, size in rms_by_worker.items() if verdict(name) is not Verdict.DEFER}
@@ -109,17 +96,12 @@ class ContributionWeighting:
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
         leader = max(speeds, key=speeds.__getitem__, default="")
-        is_alone = self._splits_work and num_working < 2  # A script's own training stays as its author has tuned it.
         return BucketWeights(
             scales=tuple(0.0 if name in suspects else self._scale(name, leader) for name in rms_by_worker),
             total_weight=max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing)),
             speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
-            # Other kinds of rounds only collect what is left, and top-k updates disagree by construction.
-            extrapolation_exponent=EXTRAPOLATION_EXPONENT
-            if plan.kind is RoundKind.TRAIN and not plan.is_top_k
-            else 0.0,
-            outer_step=None if is_alone else self._plan_outer_step(plan, bucket, rms_by_worker.keys() - suspects),
+            outer_step=self._plan_outer_step(plan, bucket, rms_by_worker.keys() - suspects, sum(speeds.values())),
         )
 
     def _scale(self, name: str, leader: str) -> float:
@@ -127,33 +109,37 @@ class ContributionWeighting:
         scale = self.work.stale_update_discount(name)
         if self.aggregation is Aggregation.ADAPTIVE and not self._splits_work:
             # The noise of a step grows with the inverse square root of its batch size.
-            ratio = self._step_worth(name) / self._step_worth(leader)
+            ratio = self.work.step_size(name) / self.work.step_size(leader)
             scale *= math.sqrt(min(1.0, max(MIN_RELATIVE_WORKER_SPEED, ratio)))
         return scale
 
-    def _step_worth(self, name: str) -> float:
-        """Return the work in one of the worker's steps, as far as more samples make a step better."""
-        size = self.work.step_size(name)
-        return size if self._splits_work else math.pow(size, self._batch_size_exponent)
-
-    def _plan_outer_step(self, plan: RoundPlan, bucket: Bucket, contributors: Collection[str]) -> OuterStep | None:
+    def _plan_outer_step(
+        self, plan: RoundPlan, bucket: Bucket, contributors: Collection[str], total_speed: float
+    ) -> OuterStep | None:
         """Return the outer step for a bucket. Final rounds have none, because no training could correct its errors."""
-        if self._matrices is None or bucket.is_buffer or not plan.kind.is_regular:
+        if self._matrices is None or bucket.is_buffer or plan.kind is not RoundKind.TRAIN:
             return None
-        if any(map(self.work.is_late, contributors)):  # It may hold most of the run's training, so it would overshoot.
+        if self._splits_work and total_speed < MIN_TOTAL_SPEED_SPLIT_WORK:
             return None
         selected = plan.indexer(self._seed, self._num_parameters)
         assert isinstance(selected, slice)
         matrices = self._matrices.within(selected.start + bucket.start, selected.start + bucket.stop)
-        records = self.work.records
-        steps = max((records[name].update_steps for name in contributors if name in records), default=0)
-        sweeps = (plan.round - 1) * plan.count / self._num_parameters
-        return OuterStep.after(steps, sweeps, matrices) if matrices else None
+        records = [self.work.records[name] for name in contributors if name in self.work.records]
+        steps = sum(record.update_steps for record in records)
+        if not steps:
+            return None
+        # After an outage, an update may hold as much of the training as a run's first ones, and would overshoot too.
+        sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / steps - 1))
+        outer_step = OuterStep.after(steps, sweeps, matrices, total_speed)
+        self._outer_sweeps += bucket.size / self._num_parameters
+        if self._splits_work:  # The workers lengthen their steps themselves.
+            return outer_step
+        return replace(outer_step, max_gain=outer_step.max_gain * min(max(1.0, total_speed), MAX_FLEET_GAIN))
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""
         steps = {name: self.work.recent_steps(name) for name in workers}
-        work = {name: count * self._step_worth(name) for name, count in steps.items() if count is not None}
+        work = {name: count * self.work.step_size(name) for name, count in steps.items() if count is not None}
         fastest = max(work.values(), default=0.0)
         if self.aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)

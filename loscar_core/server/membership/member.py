@@ -178,6 +178,7 @@ class MemberStats:
         speed: Step time and round-trip time, estimated from all its heartbeats.
         local_steps: Local steps of its last contribution.
         overlap_steps: Overlap steps reported with its last contribution.
+        sweep_estimates_s: Seconds that its link would need for a sweep, judged by each of its last contributions.
     """
 
     joined_s: float = 0.0
@@ -194,6 +195,7 @@ class MemberStats:
     speed: WorkerSpeedEstimator = field(default_factory=WorkerSpeedEstimator)
     local_steps: int = 0
     overlap_steps: int = 0
+    sweep_estimates_s: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_LATENCY_SAMPLES))
     _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     @property
@@ -206,6 +208,7 @@ class MemberStats:
         self.rounds_contributed = previous.rounds_contributed
         self.num_demotions = previous.num_demotions
         self._latencies_s = previous._latencies_s
+        self.sweep_estimates_s = previous.sweep_estimates_s
         self.latency_s = previous.latency_s
         self.recent_latency_s = previous.recent_latency_s
 

@@ -13,7 +13,7 @@ from loscar_core.data.micro_batch_schedule import ScheduledWorker
 from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchReport, StepFingerprint
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
-from loscar_core.server.membership.member import Member
+from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member
 from loscar_core.server.phases.base import ServerState
 
 NUM_DIFFERING_STEPS = 3
@@ -35,6 +35,12 @@ HUNG_STEP_FACTOR = 4.0
 
 LONGER_SCRIPT_FACTOR = 30.0
 """A script that trains on after another has stopped early gets this much more time, because it may be evaluating."""
+
+MIN_AVERAGES_PER_RUN = 8
+"""With fewer averages of each weight, a second machine makes the model worse (benchmarks/learning/quality.py)."""
+
+MIN_SLOW_SWEEP_S = 2.0
+"""A link that averages the model faster is never too slow. Only a trial run of seconds has too few averages with it."""
 
 
 def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchAssignment:
@@ -60,6 +66,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         if is_new:
             _compare_settings(server, worker, reference)
         _require_same_loop(worker, reference)
+        _exclude_if_link_is_too_slow(server, member, worker)
 
     assignment = scheduler.assign(member.incarnation, server.now)
     shares = scheduler.shares()
@@ -68,6 +75,29 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         work = max(shares.get(member.incarnation, 0.0), 1 / assignment.cells_per_step)
         server.handler.aggregator.weighting.work.work_per_step[member.name] = work
     return replace(assignment, loss=_loss_of_others(server, member, shares))
+
+
+def _exclude_if_link_is_too_slow(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
+    """Give a worker no work while its link allows too few averages in the run, and tell the user."""
+    sync, stats = server.handler.aggregator, member.stats
+    total_steps = worker.report.total_steps or (stats.report.work.total_steps if stats.report.work else 0)
+    if sync is None or sync.is_final_round or not total_steps or len(stats.sweep_estimates_s) < RECENT_LATENCY_SAMPLES:
+        return
+    sweep_s = min(stats.sweep_estimates_s)
+    reports = (other.report for other in server.micro_batches.workers.values() if other.disconnected_s is None)
+    run_s = total_steps / sum(1 / max(1e-6, report.compute_s * report.per_step) for report in reports)
+    max_sweep_s = max(MIN_SLOW_SWEEP_S, run_s / MIN_AVERAGES_PER_RUN)
+    if worker.is_excluded and 2 * sweep_s < max_sweep_s:
+        worker.is_excluded = False
+        server.log(f"the connection of worker {member.name} has become faster, so it gets work again")
+    elif not worker.is_excluded and sweep_s > max_sweep_s:
+        worker.is_excluded = True
+        server.warn(
+            f"worker {member.name} gets no more work, because it would make the model worse: its connection needs "
+            f"{sweep_s:.0f} s to average the model, and a run of about {run_s:.0f} s needs {MIN_AVERAGES_PER_RUN} "
+            "averages. Use a faster connection, a longer run, or fewer trainable parameters, as with LoRA",
+            *server.members.workers(),
+        )
 
 
 def _loss_of_others(server: ServerState, member: Member, shares: dict[bytes, float]) -> float | None:

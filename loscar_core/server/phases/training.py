@@ -40,7 +40,7 @@ from loscar_core.server.rounds.straggler_aggregator import (
     straggler_unsupported_reason,
 )
 from loscar_core.server.rounds.straggler_table import StragglerTable
-from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.rounds.sync_aggregator import Pace, SyncAggregator
 from loscar_core.server.run_clock import RunClock
 from loscar_core.server.traffic_estimate import TrafficEstimator
 
@@ -251,11 +251,11 @@ class Training(PhaseHandler):
             self.stragglers.end_overdue_stragglers(self.now)
 
     def _end_lone_pause_if_needed(self) -> None:
-        """Ask a lone worker for its progress at once if another worker has joined, or the run is about to end."""
+        """Ask a lone worker for its progress at once if another worker joins or becomes ready, or the run ends."""
         aggregator = self.aggregator
-        is_needed = len(self.members) > 1 or self.server.ending.stop_reason is not None
-        is_pausing = self.now < aggregator.pause_end_s and not aggregator.is_final_round
-        if aggregator.has_lone_worker and is_pausing and is_needed:
+        if aggregator.pace is Pace.TUNED or self.now >= aggregator.pause_end_s or aggregator.is_final_round:
+            return
+        if aggregator.choose_pace() is not aggregator.pace or self.server.ending.stop_reason is not None:
             aggregator.tuner.pause_s = 0.0
             aggregator.pause_end_s = self.now
             self._announce()

@@ -208,7 +208,7 @@ class RoundBarrier:
     def on_bucket_received(self, sender: Member, bucket: int, now: float) -> None:
         """Update the cached deadlines and awaited workers after `sender` has delivered a bucket."""
         self._prune_timeouts()
-        if self._is_final and sender.straggler_aggregator is None:
+        if self._is_final:
             self._final_bucket_s = now
         if sender.state is not MemberState.ACTIVE:
             self._blocked_until_s = -math.inf  # The final round may have been waiting only for this member.

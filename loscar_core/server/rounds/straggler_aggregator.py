@@ -21,14 +21,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from loscar_core.compression.dtypes import block_norms
+from loscar_core.compression.dtypes import WireDtype, block_norms
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
 from loscar_core.selection.selectors import Indexer, SelectionKind, indexer_size
-from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
+from loscar_core.server.aggregation.accumulator import ALL_ZERO_BUCKET_CRC, BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.rare_rows import Progress
 from loscar_core.server.membership.member import Member
@@ -96,7 +96,7 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
         ),
         key=lambda member: member.stats.recent_latency_s,
     )
-    if len(members) < 2:
+    if len(members) <= aggregator.limits.min_sync_workers:
         return None
     slowest = members[-1]
     latency_s, num_samples = slowest.stats.recent_latency_s, slowest.stats.rounds_contributed
@@ -180,7 +180,9 @@ class StragglerAggregator(Aggregator):
         if (last := state.history.last(1)[-1].plan).kind is RoundKind.ASYNC_FINAL:
             return replace(last, round=round_)
         count = max(tuner.count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
-        return RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, sync_round.plan.wire_dtype)
+        # The synchronous rounds' dtype suits faster links. No later round can send the error of fewer than four bits.
+        wire_dtype = max(tuner.wire_dtype, WireDtype.INT4, key=lambda dtype: dtype.itemsize)
+        return RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, wire_dtype)
 
     def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
         """Return the messages of the open round. The end is not announced until the synchronous rounds have ended."""
@@ -230,6 +232,7 @@ class _AsyncAccumulator(RoundAccumulator):
         self.progress = np.zeros(indexer_size(self.indexer), np.float32)
         """The worker's weighted update, filled in as its buckets close."""
         self._sync = sync
+        self._name = member.name
 
     def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
         """Add what the other workers have contributed since the straggler last received these coordinates."""
@@ -259,5 +262,10 @@ class _AsyncAccumulator(RoundAccumulator):
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
         """Return the global model's buffers in one bucket, or None if they equal the straggler's values `known`."""
+        assert state.weights is not None
+        for slot, weight in zip(state.included, state.weights.buffer_weights, strict=True):
+            if self._sync.is_final_round and weight and state.received[slot] != ALL_ZERO_BUCKET_CRC:
+                by_worker = self._sync.straggler_buffers.setdefault(state.bucket.start, {})
+                by_worker[self._name] = weight, state.updates[slot].decode()
         global_buffers = self._sync.replica.buffers[state.bucket.start : state.bucket.stop]
         return None if global_buffers.tobytes() == known.tobytes() else global_buffers

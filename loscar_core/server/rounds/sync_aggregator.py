@@ -9,6 +9,7 @@ import math
 from collections import deque
 from collections.abc import Collection, Generator, Mapping
 from dataclasses import replace
+from enum import Enum, auto
 from typing import NamedTuple
 
 import numpy as np
@@ -51,6 +52,16 @@ LONE_WORKER_PAUSE_S = 5.0
 """Time between the rounds of a lone worker, which only keep the checkpoints and downloads current."""
 
 
+class Pace(Enum):
+    """How large and how frequent the rounds are."""
+
+    TUNED = auto()
+    LONE_WORKER = auto()
+    """Rare and lossless rounds, with which a lone worker trains as fast and as well as its script alone."""
+    DOWNLOAD = auto()
+    """Rare and small rounds, which leave the link of a second worker to its download of the model."""
+
+
 class _ArrayCopy(NamedTuple):
     source: Floats
     target: Floats
@@ -71,7 +82,8 @@ class SyncAggregator(Aggregator):
         disconnected: Workers that have dropped out of the rounds and may return.
         late_members: Active members whose contribution to the last committed round was incomplete.
         weighting: Chooses the weights of all contributions, including those of stragglers.
-        has_lone_worker: Whether the latest plan is for a run that splits work, but has only its first, local worker.
+        straggler_buffers: The stragglers' latest buffers, which the final round averages with the others.
+        pace: The pace for which the latest round was planned.
     """
 
     def __init__(
@@ -89,19 +101,22 @@ class SyncAggregator(Aggregator):
         self.barrier: RoundBarrier | None = None
         self.disconnected = DisconnectedWorkers(limits.recovery_timeout_s)
         self.late_members: list[Member] = []
-        self.has_lone_worker = False
+        self.pace = Pace.TUNED
         needs_residual = residual is not None or config.wire_dtype is not WireDtype.FLOAT32
-        self.residual = self._allocate_residual() if needs_residual else None
+        self.residual = self._allocate_vector() if needs_residual else None
         if self.residual is not None and residual is not None:
             self.residual[:] = residual
+        # A new server starts without momentum, which only slows its first sweeps.
+        self._momentum = None if config.setting_without_outer_step else self._allocate_vector()
+        self.straggler_buffers: dict[int, dict[str, tuple[float, Floats]]] = {}
         self.members = members
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self.rows = RowIndex(layout)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._copies: list[list[_ArrayCopy]] = []  # The arrays of each copy in progress.
 
-    def _allocate_residual(self) -> Floats:
-        """Return a zeroed residual, backed by a file if the memory policy asks for that and the disk has space."""
+    def _allocate_vector(self) -> Floats:
+        """Return a zero for each parameter, in a file if the memory policy asks for that and the disk has space."""
         size = self.replica.vector.size
         in_file = self.limits.file_allocator(size) if self.memory_policy.residual_on_disk else None
         return np.zeros(size, np.float32) if in_file is None else in_file
@@ -122,18 +137,25 @@ class SyncAggregator(Aggregator):
             self.config, num_parameters, sizes, round_, self.tuner.count, self.tuner.wire_dtype, stopping=stopping
         )
 
-    def _choose_tuner(self) -> None:
-        """Give a lone worker rare and lossless rounds, so that it trains as fast and as well as its script alone."""
-        config, had_lone_worker = self.config, self.has_lone_worker
+    def choose_pace(self) -> Pace:
+        """Return the pace that suits the current members."""
+        config, workers = self.config, self.members.workers()
         is_automatic = (config.density, config.wire_dtype, config.sync_interval_s, config.rounds) == (None,) * 4
-        is_alone = config.split_work and len(self.members) == 1 and len(self.workers_counted_in_mean()) <= 1
-        self.has_lone_worker = is_automatic and is_alone and self.members.workers()[0].is_first_and_local
-        if self.has_lone_worker:
-            size = self.replica.vector.size
-            density = self.memory_policy.final_round_count / size
-            lone = replace(config, density=density, wire_dtype=WireDtype.FLOAT32, sync_interval_s=LONE_WORKER_PAUSE_S)
-            self.tuner = AutoTuner(lone, size, self.limits.sizes)
-        elif had_lone_worker:
+        if not is_automatic or config.has_fixed_sync_schedule or len(self.workers_counted_in_mean()) > 1:
+            return Pace.TUNED
+        if config.split_work and len(workers) == 1 and workers[0].is_first_and_local:
+            return Pace.LONE_WORKER
+        num_ready = sum(member.is_ready or member.straggler_aggregator is not None for member in workers)
+        return Pace.DOWNLOAD if num_ready == 1 < len(workers) else Pace.TUNED
+
+    def _choose_tuner(self) -> None:
+        previous, self.pace = self.pace, self.choose_pace()
+        config, size = self.config, self.replica.vector.size
+        if self.pace is Pace.LONE_WORKER:
+            config = replace(config, density=self.memory_policy.final_round_count / size, wire_dtype=WireDtype.FLOAT32)
+        if self.pace is not Pace.TUNED:
+            self.tuner = AutoTuner(replace(config, sync_interval_s=LONE_WORKER_PAUSE_S), size, self.limits.sizes)
+        elif previous is not Pace.TUNED:
             self.reset_tuner()
 
     def start_round(self, plan: RoundPlan, now: float, *, reopened: bool = False) -> None:
@@ -160,6 +182,9 @@ class SyncAggregator(Aggregator):
             self.rows,
         )
         accumulator.reopened = reopened
+        accumulator.momentum = self._momentum
+        if plan.kind is RoundKind.FINAL:
+            accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
             self.weighting.on_round_opened(
                 plan, [*(member.name for member in self.members.workers()), *self.disconnected.names()]
@@ -268,7 +293,11 @@ class SyncAggregator(Aggregator):
         member.stats.last_transfer_s = now
         if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
-                member.stats.record_latency(max(0.0, now - aggregator.pause_end_s))
+                latency_s = max(0.0, now - aggregator.pause_end_s)
+                member.stats.record_latency(latency_s)
+                if self.config.split_work:
+                    sweep_s = aggregator.tuner.shortest_sweep_s(accumulator.plan, latency_s, member.stats.speed.rtt_s)
+                    member.stats.sweep_estimates_s.append(sweep_s)
             member.stats.rounds_contributed += 1
         if self.barrier is not None:
             self.barrier.on_bucket_received(member, message.bucket, now)
@@ -328,8 +357,9 @@ class SyncAggregator(Aggregator):
         work = self.weighting.work
         if self.weighting.aggregation is not Aggregation.ADAPTIVE or not work.is_idle(member.name):
             return False
-        # A straggler needs much longer than the window to deliver its last steps.
-        return member.straggler_aggregator is None or work.records[member.name].update_steps == 0
+        # On a slow link, a worker needs much longer than the window to deliver its last steps.
+        is_sending = member.straggler_aggregator is not None or member.stats.last_transfer_s > self.opened_s
+        return not is_sending or work.records[member.name].update_steps == 0
 
     def commit(self, term: int, now: float) -> RoundAccumulator:
         """Commit and return the open round, which must be fully averaged. Suspend the workers that missed it."""
@@ -340,7 +370,8 @@ class SyncAggregator(Aggregator):
         accumulator.commit(term, self.members.slots.roster)
         self.log.append(plan.round, accumulator.aggregated_chunks())
         self._update_copies(accumulator.indexer)
-        self.weighting.on_round_committed(plan, accumulator.agreements())
+        if plan.kind is RoundKind.FINAL:
+            self.straggler_buffers.clear()
         complete_slots = accumulator.fully_contributed_slots()
         self.late_members = [
             member for member in self.barrier.active_participants() if member.slot not in complete_slots
@@ -387,7 +418,7 @@ class SyncAggregator(Aggregator):
             entry: The record that this update was applied, which the next commit sends to all members.
         """
         if self.residual is None:
-            self.residual = self._allocate_residual()
+            self.residual = self._allocate_vector()
             if self.open_round is not None:
                 self.open_round.residual = self.residual
         self.residual[indexer] += update

@@ -108,6 +108,7 @@ class StateContent:
         in_model: Sum of each owner's contributions in c, float64 of shape (d,).
         in_residual: Sum of each owner's contributions in e, float64 of shape (d,).
         included: Bitmap of the included buckets of each contribution.
+        momentum: The outer step's moving average, by term. A copy has none, like a server that adopts the state.
     """
 
     vector: Floats
@@ -115,6 +116,7 @@ class StateContent:
     in_model: dict[Hashable, Float64Array] = field(default_factory=dict)
     in_residual: dict[Hashable, Float64Array] = field(default_factory=dict)
     included: dict[SentContribution, int] = field(default_factory=dict)
+    momentum: dict[int, Floats] = field(default_factory=dict)
 
     def copy(self) -> StateContent:
         carried, waiting = (
@@ -264,7 +266,11 @@ class Accountant:
                 content.add(content.in_model, contribution, indices if top_k_indices is None else top_k_indices, values)
             norms = None if plan.is_top_k else [block_norms(update, plan.wire_dtype) for update in updates]
             vectors = [EncodedVector.from_float32(update) for update in updates]
-            mean = aggregate(committed.weights[index], vectors, indices.size, norms) + content.residual[indices]
+            mean = aggregate(committed.weights[index], vectors, indices.size, norms)
+            if (outer_step := committed.weights[index].outer_step) is not None:
+                momentum = content.momentum.setdefault(committed.term, np.zeros_like(content.vector))
+                outer_step.apply(mean, momentum[indices[0] : indices[-1] + 1])
+            mean += content.residual[indices]
             decoded = decode(encode(mean, plan.wire_dtype), plan.wire_dtype, mean.size)
             content.vector[indices] += decoded
             content.residual[indices] = mean - decoded

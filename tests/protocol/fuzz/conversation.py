@@ -53,6 +53,7 @@ LIMITS = ServerLimits(
     start_delay_s=0.5,
     recovery_timeout_s=5.0,
     round_timeout_s=5.0,
+    min_sync_workers=1,
 )
 SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     (WITH_BUFFERS, RunConfig(), LIMITS),

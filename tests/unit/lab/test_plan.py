@@ -26,7 +26,7 @@ from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatRepl
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, BucketWeights
+from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.config import ServerLimits
 from loscar_lab.commands.plan import read_scenario
 from loscar_lab.plan import run_estimator
@@ -190,9 +190,7 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
         fetched = replica.vector.copy()  # `FetchModel` makes such a copy.
         residual = None if wire_dtype is WireDtype.FLOAT32 else np.zeros(dimension, np.float32)
         slots = {i: bytes([i]) * 16 for i in range(workers)}
-        weights = BucketWeights(
-            (1.0,) * workers, workers, (1.0,) * workers, extrapolation_exponent=EXTRAPOLATION_EXPONENT
-        )
+        weights = BucketWeights((1.0,) * workers, workers, (1.0,) * workers)
         accumulator = RoundAccumulator(plan, 0, replica, residual, slots, ServerLimits(), lambda *_: weights)
         for slot in reversed(range(workers)):
             for bucket in accumulator.buckets:

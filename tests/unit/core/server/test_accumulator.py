@@ -13,12 +13,12 @@ from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT, BucketWeights, aggregate
+from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 from loscar_core.server.config import ServerLimits
 
 SIZE = 3000
 SLOTS = {0: b"a" * 16, 1: b"b" * 16}
-WEIGHTS = BucketWeights((1.0, 1.0), 1.0625, (1.0, 0.5), 0.5, EXTRAPOLATION_EXPONENT)
+WEIGHTS = BucketWeights((1.0, 1.0), 1.0625, (1.0, 0.5), 0.5)
 
 
 def make_round(

@@ -30,7 +30,7 @@ def typical_update(rows: int = 32, width: int = 256, seed: int = 0) -> Floats:
 
 def stepped(matrix: Floats, max_gain: float = 2.0) -> Floats:
     result = matrix.flatten()
-    OuterStep((MatrixSpan(0, matrix.size, matrix.shape[1]),), max_gain).apply(result)
+    OuterStep((MatrixSpan(0, matrix.size, matrix.shape[1]),), max_gain).whiten(result)
     return result.reshape(matrix.shape)
 
 
@@ -55,7 +55,7 @@ def test_step_matches_its_formula_computed_with_lapack() -> None:
     whitened = (left * values ** (1 - 7 / 4)) @ right
     whitened /= np.linalg.norm(whitened, axis=1, keepdims=True)
     cosines = (whitened * update / norms).sum(axis=1, keepdims=True)
-    assert relative_error(stepped(update), np.minimum(2, cosines**-3) * norms * whitened) < 0.02
+    assert relative_error(stepped(update), np.minimum(2, cosines**-4) * norms * whitened) < 0.02
 
 
 @pytest.mark.parametrize("shape", [(32, 256), (100, 300), (8, 768), (2304, 8)], ids=str)
@@ -133,15 +133,15 @@ def test_shards_that_cut_a_row_each_step_their_own_rows() -> None:
     vector = np.concatenate([np.ones(100, np.float32), update.ravel()])
     for shard in Shard(0, 2), Shard(1, 2):
         start, stop = shard.coordinate_range(vector.size)
-        OuterStep(MatrixIndex(shard.slice_layout(layout)).within(0, stop - start), 2.0).apply(vector[start:stop])
+        OuterStep(MatrixIndex(shard.slice_layout(layout)).within(0, stop - start), 2.0).whiten(vector[start:stop])
     assert (vector[:100] == 1).all()
     result = vector[100:].reshape(update.shape)
     assert max(map(remaining_dominant_part, np.split(result, 2), np.split(update, 2))) < 0.8
 
 
 def test_gain_grows_with_the_steps_between_averages() -> None:
-    gains = [OuterStep.after(steps, sweeps=10, matrices=()).max_gain for steps in (0, 2, 16, 1 << 60)]
-    assert gains == pytest.approx([1, 1, 2, MAX_GAIN])
+    gains = [OuterStep.after(steps, sweeps=10, matrices=()).max_gain for steps in (0, 2, 4, 1 << 60)]
+    assert gains == pytest.approx([1, 1, 2 ** (1 / 3), MAX_GAIN])
 
 
 class MatrixRun(ScriptedServer):
@@ -157,7 +157,7 @@ class MatrixRun(ScriptedServer):
         """Play one round of 16 steps, and return the change of the global model."""
         replica = self.machine.replica
         assert replica is not None
-        before, message = replica.vector.copy(), self.contribution(total_steps=16 * self.round, update_steps=16)
+        before, message = replica.vector.copy(), self.contribution(total_steps=16 * self.round + 16, update_steps=16)
         for peer, update in enumerate(updates):
             self.send(peer, replace(message, values=update.tobytes()))
         for peer in range(len(updates)):
@@ -171,22 +171,43 @@ def changes(*updates: Floats, **config: Any) -> list[Floats]:
     return [run.play(*updates) for _ in range(WARMUP_SWEEPS + 1)]
 
 
-def test_server_fades_the_step_in_over_the_first_averages() -> None:
-    shared = 0.45 * typical_update()  # The cosine between the updates is about 0.17.
-    updates = typical_update(seed=1) + shared, typical_update(seed=2) + shared
-    first, *_, last = changes(*updates)
-    np.testing.assert_array_equal(first, changes(*updates, outer_step=OuterStepMode.OFF)[0])
-    assert relative_error(last, stepped(first, max_gain=2.0)) < 1e-3
+def test_server_fades_the_whitening_in_and_gives_an_oscillation_no_momentum() -> None:
+    run, update = MatrixRun(), typical_update()
+    first, *_, last = (run.play(*[(-1) ** n * update] * 2) for n in range(WARMUP_SWEEPS + 1))
+    assert relative_error(first, update) < 1e-3
+    assert relative_error(last, stepped(update, max_gain=2 * MAX_GAIN)) < 1e-3
 
 
-def test_server_does_not_lengthen_updates_that_are_only_noise() -> None:
-    first, *_, last = changes(typical_update(seed=1), typical_update(seed=2))
-    assert relative_error(last, stepped(first, max_gain=1.0)) < 1e-3
-
-
-def test_server_keeps_an_update_on_which_the_workers_agree() -> None:
+def test_server_moves_at_least_by_the_sum_of_updates_that_persist() -> None:
     update = typical_update()
-    assert relative_error(changes(update, update)[-1], update) < 1e-3
+    assert remaining_dominant_part(changes(update, update)[-1], update) > 2
+
+
+def test_momentum_matches_its_formula_in_each_block() -> None:
+    update, momentum = (typical_update(4, 512, seed) for seed in (0, 1))
+    momentum += np.float32([[-1], [0.5], [1], [9]]) * update
+    lengths, old_lengths = (np.linalg.norm(rows, axis=1, keepdims=True) for rows in (update, momentum))
+    cosines = (update * momentum).sum(axis=1, keepdims=True) / lengths / old_lengths
+    average = 0.8 * momentum + 0.2 * update
+    bounds = np.minimum(1, lengths / np.linalg.norm(average, axis=1, keepdims=True))
+    expected = update + 5.5 * (1 - 1 / 3) * np.maximum(0, cosines) * bounds * average
+    OuterStep((), 1.0, total_speed=3).apply(update.reshape(-1), momentum.reshape(-1))
+    assert relative_error(update, expected) < 1e-5
+    assert relative_error(momentum, average) < 1e-5
+
+
+def test_momentum_does_not_move_weights_that_the_workers_have_stopped_training() -> None:
+    update, momentum = np.ones((2, 1024), np.float32)
+    update[::2] = 0
+    OuterStep((), 1.0, total_speed=2).apply(update, momentum)
+    assert not update[::2].any()
+
+
+@pytest.mark.parametrize("scale", [0, 1e-40, 1e-20, 1e25])
+def test_momentum_stays_finite_at_extreme_scales(scale: float) -> None:
+    update, momentum = np.full((2, 600), scale, np.float32)
+    OuterStep((), 1.0, total_speed=2).apply(update, momentum)
+    assert np.isfinite([update, momentum]).all()
 
 
 def test_final_round_has_no_outer_step() -> None:

@@ -181,6 +181,11 @@ def test_local_worker_has_rare_lossless_rounds_until_another_joins() -> None:
     server.hello(2)
     assert open_round(server) == (WireDtype.FLOAT32, 1024, 0)
     server.contribute(1)
+    assert open_round(server) == (WireDtype.INT4, 256, 5000), "the rounds must leave the link to the download"
+    server.drained(2)
+    server.ready(2)
+    assert open_round(server) == (WireDtype.INT4, 256, 0)
+    server.contribute(1)
     assert open_round(server) == open_round(start_alone("192.0.2.1")) == (WireDtype.INT4, 256, 50)
 
 
@@ -321,3 +326,27 @@ def test_a_few_untrained_micro_batches_are_reported_without_a_warning() -> None:
         server.contribute(1)
     text = "micro-batches: 99 trained, 0 repeated, 1 never trained"
     assert server.last(1, LogMessage) == LogMessage(text, is_informational=True)
+
+
+def play_rounds(server: ScriptedServer, latency_s: float) -> None:
+    """Play three rounds, in which the contributions of worker 2 take `latency_s`."""
+    for _ in range(3):
+        server.contribute(1)
+        server.now += latency_s
+        server.contribute(2)
+        server.drained(1)
+        server.drained(2)
+
+
+@pytest.mark.parametrize(("total_steps", "gets_work"), [(10, False), (1000, True), (0, True)])
+def test_worker_gets_no_work_while_its_link_allows_too_few_averages(total_steps: int, gets_work: bool) -> None:
+    def has_work() -> bool:
+        replies = [report(server, peer, total_steps=total_steps) for peer in (1, 2)]
+        return all(reply is not None and reply.held for reply in replies)
+
+    server = start(1, 2)
+    play_rounds(server, latency_s=4.0)
+    assert has_work() == gets_work
+    assert any("w2 gets no more work" in message.text for message in server.received(1, LogMessage)) != gets_work
+    play_rounds(server, latency_s=0.1)
+    assert has_work()

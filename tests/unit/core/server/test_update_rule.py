@@ -5,30 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-import pytest
 from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, block_norms, encode
-from loscar_core.protocol.config import Aggregation
-from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
 
 EAST, NORTH, ZERO = (np.array(direction, np.float32) for direction in ([3, 0], [0, 3], [0, 0]))
-ORTHOGONAL_SCALE = 2 ** (EXTRAPOLATION_EXPONENT / 2)
-"""Rescaling factor for two orthogonal updates, whose mean is shorter than either by a factor of √2."""
 
 
-def aggregate(*sent: np.ndarray, final: bool = False, **config: Any) -> np.ndarray:
+def aggregate(*sent: np.ndarray, **config: Any) -> np.ndarray:
     """Return the change of the global model after one round with the updates `sent` on a new server."""
     server = ScriptedServer(num_parameters=2, config=config).start(*range(len(sent)))
-    return run_round(server, *sent, final=final)
+    return run_round(server, *sent)
 
 
-def run_round(server: ScriptedServer, *sent: np.ndarray, final: bool = False) -> np.ndarray:
-    if final:
-        server.stop()
-        for peer in range(len(sent)):  # Complete the open round, which is not yet the final round.
-            server.contribute(peer, 0.0)
-            server.drained(peer)
+def run_round(server: ScriptedServer, *sent: np.ndarray) -> np.ndarray:
     replica = server.machine.replica
     assert replica is not None
     before = replica.vector.copy()
@@ -42,22 +32,12 @@ def test_identical_updates_are_applied_unchanged() -> None:
     np.testing.assert_allclose(aggregate(EAST, EAST, EAST), EAST, rtol=1e-6)
 
 
-def test_mean_of_orthogonal_updates_is_scaled_up() -> None:
-    np.testing.assert_allclose(aggregate(EAST, NORTH), ORTHOGONAL_SCALE * (EAST + NORTH) / 2, rtol=1e-6)
+def test_equal_workers_get_the_plain_mean() -> None:
+    np.testing.assert_allclose(aggregate(EAST, NORTH), (EAST + NORTH) / 2, rtol=1e-6)
 
 
 def test_split_work_has_the_same_rule_as_other_runs() -> None:
     np.testing.assert_array_equal(aggregate(EAST, NORTH, split_work=True), aggregate(EAST, NORTH))
-
-
-def test_opposing_updates_are_not_extrapolated() -> None:
-    np.testing.assert_allclose(aggregate(EAST, -0.99 * EAST), 0.005 * EAST, rtol=1e-4)
-
-
-@pytest.mark.parametrize("workers", [9, 32, 128])
-def test_the_aggregate_of_many_unrelated_updates_is_no_longer_than_one_of_them(workers: int) -> None:
-    server = ScriptedServer(num_parameters=workers).start(*range(workers))
-    assert np.linalg.norm(run_round(server, *np.eye(workers, dtype=np.float32))) == pytest.approx(1, rel=1e-3)
 
 
 def test_update_stays_whole_if_the_other_workers_leave_its_weights_alone() -> None:
@@ -76,15 +56,6 @@ def test_workers_without_steps_keep_their_share_of_the_update() -> None:
     for peer, values in enumerate((encode(EAST, WireDtype.FLOAT32), b"", b"")):
         server.send(peer, server.contribution(values=values))
     np.testing.assert_allclose(replica.vector - before, EAST / 3, rtol=1e-6)
-
-
-@pytest.mark.parametrize(
-    "options",
-    [{"aggregation": Aggregation.MEAN}, {"method": "blend"}, {"method": "dppf:alpha=0.1"}, {"final": True}],
-    ids=["configured", "blend", "dppf", "the final round"],
-)
-def test_plain_mean_is_used_where_rescaling_does_not_apply(options: dict[str, Any]) -> None:
-    np.testing.assert_allclose(aggregate(EAST, NORTH, **options), (EAST + NORTH) / 2, rtol=1e-6)
 
 
 def test_block_norms_do_not_depend_on_the_alignment_of_the_values() -> None:

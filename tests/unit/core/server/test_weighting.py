@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from scripted_server import ScriptedServer
 
-from loscar_core.protocol.config import Aggregation
+from loscar_core.protocol.config import Aggregation, OuterStepMode
 from loscar_core.server import effects as fx
 from loscar_core.server.status import build_status
 from loscar_core.worker.unsent_steps import UnsentSteps
@@ -19,6 +19,7 @@ class Workers(ScriptedServer):
     """A server with dense rounds, whose workers report step counts and send constant updates."""
 
     def __init__(self, count: int, **settings: Any) -> None:
+        settings["config"] = {"outer_step": OuterStepMode.OFF, **settings.get("config", {})}
         super().__init__(num_parameters=64, **settings)
         self.start(*range(count))
         self.total_steps = [0] * count

@@ -1,0 +1,149 @@
+"""Each rule of the divergence guard has a simulated run that succeeds with the rule and fails without it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any
+
+import pytest
+import torch
+from fleets import FaultyFleet, Imitation
+from torch import Tensor, nn
+
+from benchmarks._fleet import Fleet
+from loscar_core.server.aggregation import divergence_guard as guard
+from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
+
+ALARM = "may be diverging"
+task = cache(Imitation)
+
+
+class RareReward(Imitation):
+    """A policy gradient, whose loss is exactly 0 until an action gets a reward."""
+
+    def __init__(self) -> None:
+        super().__init__("adam")
+        self.configure(lr=0.03, batch_size=4)
+        self._generator = torch.Generator().manual_seed(0)
+
+    def build_model(self) -> nn.Module:
+        return nn.Linear(32, 500)
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        log_probabilities = model(torch.full((32,), 0.2)).log_softmax(0)
+        actions = torch.multinomial(log_probabilities.exp(), 4, replacement=True, generator=self._generator)
+        return -((actions == 0) * log_probabilities[actions]).mean()
+
+
+@cache
+def healthy_loss() -> float:
+    return FaultyFleet(task(), [1]).loss()
+
+
+def raises_no_alarm(run: FaultyFleet) -> bool:
+    run.loss()
+    return not run.logged(ALARM)
+
+
+def high_rate_does_no_harm(factor: float, start: float = 0.6, **settings: Any) -> bool:
+    run = FaultyFleet(task(), [1, 1], lr_factor=lambda i, done: factor if i and done >= start else 1, **settings)
+    return run.loss() < 1.08 * healthy_loss()
+
+
+def rare_reward_is_learned() -> bool:
+    run = FaultyFleet(RareReward(), [1, 1], steps=200)
+    return raises_no_alarm(run) and run.final_model(torch.full((32,), 0.2)).softmax(0)[0].item() > 0.5
+
+
+def unequal_rates_are_accepted() -> bool:
+    return raises_no_alarm(FaultyFleet(task("adam"), [1, 1], lr_factor=lambda index, _: 0.05 if index else 2))
+
+
+def warm_restart_of_the_fastest_worker_is_accepted() -> bool:
+    def restart(index: int, done: float) -> float:
+        return 1 if done < 0.1 or (index == 0 and done > 0.8) else 0.001
+
+    return raises_no_alarm(FaultyFleet(task("adam"), [1, 1], lr_factor=restart, report=lambda _: None))
+
+
+def warm_up_of_a_newcomer_is_accepted() -> bool:
+    fleet = Fleet((1, 1), pause=(0, 0.7))
+    run = FaultyFleet(
+        task("adam"), fleet, lr_factor=lambda i, done: 0.01 if i and done < 0.74 else 1, report=lambda _: None
+    )
+    return raises_no_alarm(run)
+
+
+def intended_edit_is_accepted() -> bool:
+    run = FaultyFleet(task("adam"), [1, 1])
+    run.edit_weights(0, at_s=24, factor=0.1)
+    return raises_no_alarm(run)
+
+
+def common_rise_of_the_loss_is_accepted_in_the_end() -> bool:
+    run = FaultyFleet(task("adam"), [1, 1], lr_factor=lambda index, done: 100 if done > 0.3 + 0.1 * index else 1)
+    run.loss()
+    return len(run.logged("the loss has risen on all workers")) == 2 and not run.logged("the final model lacks")
+
+
+def hopeless_worker_is_stopped() -> bool:
+    run = FaultyFleet(task("adam"), [1, 1], steps=400, lr_factor=lambda i, done: 1e3 if i and done > 0.05 else 1)
+    run.loss()
+    return "worker w1 has diverged" in str(run.errors.get(1))
+
+
+def ignore_edits(
+    self: DivergenceGuard, name: str, incarnation: bytes, chunk: Any, *, original: Any = DivergenceGuard.on_contribution
+) -> None:
+    original(self, name, incarnation, replace(chunk, num_edits=0))
+
+
+def ignore_peer(worker: Any, _: Any, ratio: float, *, original: Any = guard._is_harmful) -> bool:
+    return bool(original(worker, worker, ratio))
+
+
+RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
+    "trial": (
+        partial(high_rate_does_no_harm, 1000, start=0.9),
+        DivergenceGuard,
+        "_awaits_evidence",
+        lambda *_, **__: False,
+    ),
+    "loss of a peer": (partial(high_rate_does_no_harm, 15, start=0), guard, "_is_harmful", ignore_peer),
+    "no loss": (partial(high_rate_does_no_harm, 300, report=lambda _: None), guard, "EXTREME_SIZE_FACTOR", math.inf),
+    "zero loss": (rare_reward_is_learned, guard, "ZERO_LOSS", 0.0),
+    "tolerance": (unequal_rates_are_accepted, guard, "LOSS_TOLERANCE", 0.0),
+    "peak size": (warm_restart_of_the_fastest_worker_is_accepted, guard, "MIN_FRACTION_OF_PEAK_SIZE", 0.0),
+    "newcomer": (warm_up_of_a_newcomer_is_accepted, guard, "NEWCOMER_STEPS", 0),
+    "edit": (intended_edit_is_accepted, DivergenceGuard, "on_contribution", ignore_edits),
+    "release": (
+        common_rise_of_the_loss_is_accepted_in_the_end,
+        DivergenceGuard,
+        "_release_if_all_are_quarantined",
+        lambda _: None,
+    ),
+    "expulsion": (hopeless_worker_is_stopped, guard, "MAX_QUARANTINE_STEPS", math.inf),
+}
+"""The case of each rule, and the attribute and value that disable the rule."""
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_case_succeeds_with_its_rule(rule: str) -> None:
+    assert RULES[rule][0]()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", RULES)
+def test_case_fails_without_its_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    case, owner, name, value = RULES[rule]
+    healthy_loss()
+    monkeypatch.setattr(owner, name, value)
+    assert not case()
+
+
+@pytest.mark.parametrize("offset", [-1.0, pytest.param(-20.0, marks=pytest.mark.slow)])
+def test_harm_is_found_if_the_loss_is_negative(offset: float) -> None:
+    assert high_rate_does_no_harm(15, report=lambda loss: loss + offset)
