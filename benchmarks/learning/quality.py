@@ -53,10 +53,11 @@ class Fleet:
     """The machines of a run. The first runs `launch`, and the others join at the fraction `joins_at` of its loop."""
 
     label: str
-    max_excess: float
+    max_excess: float | None
     speeds: tuple[float, ...] = (1, 1)
     link: str = ""
     joins_at: float = 0.0
+    options: tuple[str, ...] = ()
 
 
 FLEETS = {
@@ -67,6 +68,7 @@ FLEETS = {
     "bandwidth": Fleet("5 Mbit/s", 0.05, link="rtt=50ms,rate=5mbit"),
     "join50": Fleet("Joins at 50%", 0.03, joins_at=0.5),
     "join80": Fleet("Joins at 80%", 0.03, joins_at=0.8),
+    "one": Fleet("One, with the outer step", None, speeds=(1,), options=("--no-split-work",)),
 }
 
 Results = Mapping[tuple[str, str], Sequence[Mapping[str, Any]]]
@@ -142,8 +144,8 @@ def train(script: Sequence[str], fleet: Fleet | None, options: Sequence[str], di
         if fleet is None:
             commands.start("0", [*script, "0"])
         else:
-            addresses = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"]
-            commands.start("0", _bench.loscar(["launch", *addresses, *options, "--", *script, str(ALONE_S)]))
+            options = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *fleet.options, *options]
+            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(ALONE_S)]))
             match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
             url, server = match[0], match[1]
             if fleet.link:
@@ -188,6 +190,8 @@ def make_table(results: Results, scripts: Sequence[str], fleets: Sequence[str]) 
 
 def make_targets(results: Results, scripts: Sequence[str], name: str) -> list[_bench.Target]:
     fleet, comparisons = FLEETS[name], [compare(results, script, name) for script in scripts]
+    if fleet.max_excess is None:
+        return []
     worst = max((excess for excess, is_higher in comparisons if is_higher), default=0.0)
     targets = [_bench.Target(f"{name}_worst", round(worst, 4), "at most", fleet.max_excess)]
     if not fleet.link and not fleet.joins_at:
