@@ -33,7 +33,7 @@ class MemoryPolicy:
         works_in_ranges: Whether a worker holds only a few contiguous ranges of the model at a time. Rounds then select
             ranges by default, a worker copies only a fraction of the model between two steps, and it merges quantized
             values without decoding them first.
-        residual_on_disk: Whether the server keeps its error-feedback residual in a memory-mapped file.
+        residual_on_disk: Whether the server keeps its error-feedback residual and momentum in memory-mapped files.
         spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files. A
             snapshot is then so costly that the server tolerates more lag before it sends one.
         compiles_codecs: Whether processes load the compiled codecs, which takes time and memory.

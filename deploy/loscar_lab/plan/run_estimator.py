@@ -238,8 +238,8 @@ class RunEstimate:
 
         A worker holds a replica, the indices, values and payloads of a few rounds, and the averages
         that arrive during one step. The server holds the global model, a copy for downloads, and all updates of a
-        round. Depending on the model's size, the server also holds the error-feedback residual and a copy of the model
-        for each straggler.
+        round. Depending on the model's size, the server also holds the error-feedback residual, the outer momentum
+        and a copy of the model for each straggler.
         """
         d, k = self.scenario.num_parameters, self.coordinates
         policy = MemoryPolicy.for_model(d)
@@ -249,8 +249,9 @@ class RunEstimate:
         if policy.spills_to_disk:  # The excess of pending values goes to disk.
             pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d)
         worker = 4 * d + 36 * k + round(4 * pending_values) + 3 * self.payload + selection_bytes
+        num_vectors = low_precision + (not self.scenario.config.setting_without_outer_step)
         server = (
-            (12 if low_precision and not policy.residual_on_disk else 8) * d
+            (8 if policy.residual_on_disk else 8 + 4 * num_vectors) * d
             + (16 if low_precision else 12) * k
             + 2 * self.payload
             + selection_bytes
