@@ -118,6 +118,15 @@ class FaultyFleet(FleetSimulation):
 
         self._events.call_at(at_s, edit)
 
+    def shift_inputs_of_layer(self, index: int, name: str, at_s: float, shift: float) -> None:
+        """Add `shift` to the inputs of a worker's layer from this time on, as different data would."""
+
+        def register() -> None:
+            layer = self._workers[index].session.flat_model.module.get_submodule(name)
+            layer.register_forward_pre_hook(lambda _, inputs: inputs[0] + shift)
+
+        self._events.call_at(at_s, register)
+
     def _end_step(self, worker: Any) -> None:
         if worker.is_running:
             if (loss := self._report(worker.trainer.step().item())) is not None:

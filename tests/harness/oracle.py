@@ -216,6 +216,10 @@ class Oracle:
                 mean = (
                     np.average(values, axis=0, weights=weights.buffer_weights) if any(weights.buffer_weights) else known
                 )
+                if r.plan.kind.ends_training:  # The last buffers of stragglers pull the mean towards them.
+                    stragglers = (item for item in tracked.newly_included if isinstance(item, ObservedContribution))
+                    bounds = [mean, *(np.where(np.isnan(s.buffers[span]), known, s.buffers[span]) for s in stragglers)]
+                    mean = state.buffers[span].clip(np.min(bounds, axis=0), np.max(bounds, axis=0))
                 np.testing.assert_allclose(state.buffers[span], mean, rtol=0, atol=1e-4)
         for incarnation in {incarnation for members in contributors for incarnation in members}:
             mask = sum(1 << index for index, members in enumerate(contributors) if incarnation in members)

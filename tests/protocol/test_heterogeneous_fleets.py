@@ -95,6 +95,14 @@ def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:
     assert run.logged("worker w1 is a straggler")
 
 
+def test_batch_norm_statistics_of_a_straggler_reach_the_final_model() -> None:
+    run = FaultyFleet(task(batch_norm=True), [1, 1, 1], steps=400, link=f"{LINK};{LINK};{SLOW_LINK}")
+    run.shift_inputs_of_layer(2, "1", at_s=1, shift=300)
+    run.loss()
+    assert run.logged("worker w2 is a straggler")
+    assert 40 < run.final_model.state_dict()["1.running_mean"].mean() < 160
+
+
 def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None:
     run = FaultyFleet(task(), Fleet((1, 1), pause=(0.3, 10.0)))
     result = run.run()
