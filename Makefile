@@ -189,7 +189,7 @@ $(VENV)/dev.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	touch $@ $(VENV)/test.stamp $(VENV)/worker.stamp
 
 $(VENV)/long.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
-	$(INSTALL) --editable '.[dev,ray]' datasets
+	$(INSTALL) --editable '.[dev,ray]'
 	touch $@
 
 $(VENV)/docs.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python

@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Sequence
 
-from loscar_core.data.sample_ranges import merge_ranges
+from loscar_core.data.ranges import merge_ranges
 from loscar_netem.link_spec import OneWayLinkSpec
 
 Window = tuple[float, float]

@@ -1,1 +1,1 @@
-"""Dynamic assignment of a dataset's samples to workers."""
+"""Dynamic assignment of a script's micro-batches to workers."""

@@ -27,7 +27,7 @@ from loscar_core.data.micro_batches import (
     TickRange,
     first_tick,
 )
-from loscar_core.data.sample_ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges, total_length
+from loscar_core.data.ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges, total_length
 
 MIN_COMPUTE_COST_FRACTION = 0.1
 """Lower bound of the extra time for computing a micro-batch instead of skipping it, as a fraction of the total."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from math import isfinite
 
-from loscar_core.data.sample_ranges import merge_ranges, subtract_ranges, total_length
+from loscar_core.data.ranges import merge_ranges, subtract_ranges, total_length
 from loscar_core.errors import MalformedMessageError
 
 TickRange = tuple[int, int]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger
-from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
@@ -76,7 +75,6 @@ class SavedState:
         elapsed_s: Run time in seconds.
         finish_reason: Reason why the run finished; empty if it has not.
         residual_lost_round: Last round whose residual was lost in a recovery from a worker's replica; 0 if none was.
-        data: The samples of each split dataset that remain to be processed.
         pending_stop_reason: Reason of a stop request that has not ended the run yet; otherwise empty.
         lost_progress: Reason, by worker name, why a worker's last local training is missing from the final model.
         micro_batches: What has been trained, if the run splits a script's work.
@@ -96,7 +94,6 @@ class SavedState:
     elapsed_s: float
     finish_reason: str = ""
     residual_lost_round: int = 0
-    data: tuple[DataAssignment, ...] = ()
     pending_stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
     micro_batches: MicroBatchLedger = MicroBatchLedger()

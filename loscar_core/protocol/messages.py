@@ -16,7 +16,6 @@ from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import Payload
 from loscar_core.compression.lossless import pack, unpack
 from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchReport
-from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.config import RunConfig
@@ -315,14 +314,12 @@ class Heartbeat:
         timestamp_ns: Time on the worker's monotonic clock, which the reply echoes.
         round: Last round that the worker has merged into its model.
         report: The worker's metrics.
-        data: The worker's assigned samples in each dataset that is split among the workers.
         micro_batches: The state of the worker's loop, if the run splits a script's work.
     """
 
     timestamp_ns: int
     round: int
     report: WorkerReport = field(default_factory=WorkerReport)
-    data: tuple[DataAssignment, ...] = ()
     micro_batches: MicroBatchReport | None = None
 
 
@@ -610,7 +607,6 @@ class HeartbeatReply:
             stopped training, the number of workers that still train.
         steps: The run's step count, including the steps that the members have not sent yet.
         round: For a straggler, the last committed synchronous round; otherwise 0.
-        data: The updated assignment for each dataset in the heartbeat.
         micro_batches: The worker's next micro-batches, if the heartbeat reported a position.
         is_discarded: Whether the divergence guard discards the worker's updates, so that its steps do not count.
     """
@@ -619,7 +615,6 @@ class HeartbeatReply:
     pending_workers: int = 0
     steps: int = 0
     round: int = 0
-    data: tuple[DataAssignment, ...] = ()
     micro_batches: MicroBatchAssignment | None = None
     is_discarded: bool = False
 

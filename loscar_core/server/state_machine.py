@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
-from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import (
     LoscarError,
     MalformedMessageError,
@@ -85,7 +84,6 @@ class ServerStateMachine(ServerState):
         self.run_id = saved.run_id
         self.layout = saved.layout
         self.terms = TermTracker(saved.term)
-        self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
         self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches)
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
         self.enter_phase(ServerPhase.RECOVERING)
@@ -163,7 +161,6 @@ class ServerStateMachine(ServerState):
                 elapsed_s=max(0.0, self.handler.elapsed_s(self.now)),
                 finish_reason=finish_reason,
                 residual_lost_round=aggregator.residual_lost_round,
-                data=self.data_dispatcher.export_state(),
                 pending_stop_reason=pending_stop_reason,
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
@@ -316,9 +313,6 @@ class ServerStateMachine(ServerState):
             self.reported_steps = max(self.reported_steps, report.run_steps)
         # A straggler has round numbers of its own, so it is sent the run's round separately.
         run_round = self.replica.position.round if member.straggler_aggregator and self.replica else 0
-        data = tuple(
-            self.data_dispatcher.on_progress_report(member.worker_id, usage, self.now) for usage in heartbeat.data
-        )
         num_pending = self.handler.num_workers_awaited_by(member)
         assignment = None
         if heartbeat.micro_batches is not None and self.config.split_work:
@@ -328,7 +322,7 @@ class ServerStateMachine(ServerState):
             self.accountant.record(member.name, member.incarnation, report, elapsed_s)
             self.accountant.progress_rate.add(elapsed_s, self.progress(self.now) or 0.0)
         steps = self.run_steps
-        reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, data, assignment, is_discarded)
+        reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, assignment, is_discarded)
         self.send(member, reply)
         if report.done and (reason := self.handler.find_reason_to_end()) is not None:
             self._stop(reason)

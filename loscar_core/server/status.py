@@ -217,9 +217,6 @@ class RunStatus:
     )
     round: int = status_field(0, "Number of committed rounds.", "round")
     term: int = status_field(0, "Term of the server, which starts at 1 and increases with each recovery.", "term")
-    epochs: float = status_field(
-        0.0, "Epochs completed on the first dataset that is split among the workers; 0 if there is none."
-    )
     num_parameters: int = status_field(0, "Number of trainable parameters; 0 if not known yet.", "parameters")
     memory_policy: str = status_field(
         "", "Memory policy for the model's size: standard, large or very large; empty before the run has a model."
@@ -324,7 +321,6 @@ def build_status(
         elapsed_s=elapsed_s,
         round=replica.position.round if replica else 0,
         term=machine.terms.current,
-        epochs=next((dataset.epochs for dataset in machine.data_dispatcher.datasets.values()), 0.0),
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
         memory_policy=aggregator.memory_policy.name if aggregator else "",
         coordinates=open_round.plan.count if open_round else 0,

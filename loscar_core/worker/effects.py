@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.data.micro_batches import MicroBatchAssignment
-from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
@@ -187,12 +186,10 @@ class HeartbeatAcked:
 
     Attributes:
         timestamp_ns: Timestamp of the heartbeat, for measuring the round-trip time.
-        data: Replies to the dataset reports in the heartbeat.
         micro_batches: Reply to the position of the training loop in the heartbeat.
     """
 
     timestamp_ns: int
-    data: tuple[DataAssignment, ...] = ()
     micro_batches: MicroBatchAssignment | None = None
 
 

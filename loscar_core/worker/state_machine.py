@@ -271,7 +271,7 @@ class WorkerStateMachine:
                 self.progress.on_heartbeat_reply(message)
                 if message.is_discarded:
                     self.builder.run_steps.reset()
-                return [HeartbeatAcked(message.timestamp_ns, message.data, message.micro_batches)]
+                return [HeartbeatAcked(message.timestamp_ns, message.micro_batches)]
             case RosterChange():
                 self._on_roster_change(message)
             case Welcome():

@@ -65,7 +65,6 @@ def test_training_thread_does_not_use_the_engine(
     state = session.state_dict()
     session.close()
     with loscar.join(address, model, state_dict=state) as session:
-        next(iter(session.batch_sampler(100, 10)))
         train(session)
         with session.global_model():
             session.stop_run()

@@ -254,9 +254,3 @@ def test_server_returns_to_its_model_if_the_worker_that_was_ahead_is_lost(has_re
     server.tick(server.now + timeout_s)
     assert not server.received(11, SnapshotRequest)
     assert server.position == position
-
-
-def test_server_keeps_no_lease_deadlines_for_workers_without_datasets() -> None:
-    server = ScriptedServer().start(1, 2)
-    server.drop(2)
-    assert not server.machine.data_dispatcher._reconnect_deadlines

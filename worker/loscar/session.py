@@ -39,8 +39,6 @@ from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import watch_validation
-from loscar.data import AssignedBatchSampler, make_dataset_spec
-from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import (
     NO_SPLIT_REMEDY,
     ConfigError,
@@ -438,15 +436,14 @@ class Session:
         self._require_local_model()
         servers = self._servers
         stats = servers.stats
-        data_cursors = servers.primary_connection.data_cursors
-        if not stats.steps and servers.status.splits_work and not data_cursors.follows_micro_batches:
+        micro_batches = servers.primary_connection.micro_batches
+        if not stats.steps and servers.status.splits_work and not micro_batches.follows_micro_batches:
             raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
                 f"join with `loscar join -- COMMAND`, loscar.attach or a LoscarCallback, or {NO_SPLIT_REMEDY}"
             )
         with stats.count_overhead():
             self._count_samples()
             servers.record_step()
-            data_cursors.on_step()
             if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
                 self._flat_model.shadow_weights.reject_trained_copies()
             self._synchronize_after_step()
@@ -549,71 +546,6 @@ class Session:
     def _can_call(self) -> bool:
         """Whether `_call` is still possible. A script may destroy its process group before the session."""
         return not self.closed and (self._ranks is None or torch.distributed.is_initialized())
-
-    # --- Data -----------------------------------------------------------------------------------------------
-
-    def batch_sampler(self, length: int, batch_size: int, *, seed: int = 0, name: str = "data") -> AssignedBatchSampler:
-        """Return a batch sampler that splits a dataset dynamically among the workers.
-
-        In each epoch, the workers together train every sample once. Faster workers receive more batches, and the
-        untrained samples of a failed worker go to the others. Each `step` marks the oldest fetched batches as trained.
-        If it is unclear whether a sample was trained, it is repeated rather than skipped.
-
-        Args:
-            length: Number of samples in the dataset. It must be equal on all workers.
-            batch_size: Number of samples per batch on this worker.
-            seed: Seed for the order of the samples, which differs in each epoch. All workers must use the same.
-            name: Identifies the dataset if the run uses several.
-
-        Returns:
-            A sampler to pass to `DataLoader` as `batch_sampler`.
-
-        Raises:
-            ConfigError: If an argument is out of range, another dataset has this name, or the worker has several
-                ranks. If the dataset differs from that of the other workers, iterating raises this error.
-            SessionFailedError: If the session is closed, or the caller is a forked process.
-
-        Example:
-            >>> sampler = session.batch_sampler(len(dataset), batch_size=8)
-            >>> for inputs, targets in torch.utils.data.DataLoader(dataset, batch_sampler=sampler):
-            ...     session.step(train_step())
-        """
-        return self._make_sampler(make_dataset_spec(name, length, batch_size, seed, is_itemized=False), batch_size)
-
-    def assigned_items(self, length: int, *, seed: int = 0, name: str = "data") -> Iterator[int]:
-        """Split large items, such as the files of a streaming dataset, dynamically among the workers.
-
-        An item counts as trained when the next one is requested. The unfinished item of a failed worker goes to
-        another worker.
-
-        Args:
-            length: Number of items. It must be equal on all workers.
-            seed: Seed for the order of the items, which differs in each epoch. All workers must use the same.
-            name: Identifies the dataset if the run uses several.
-
-        Returns:
-            An iterator over the indices that this worker should train. It ends with the current epoch of the run.
-
-        Raises:
-            ConfigError: If an argument is out of range, another dataset has this name, or the worker has several ranks.
-            SessionFailedError: If the session is closed, or the caller is a forked process.
-
-        Example:
-            >>> files = ["a.jsonl", "b.jsonl", "c.jsonl"]
-            >>> sorted(files[index] for index in session.assigned_items(len(files), name="files"))
-            ['a.jsonl', 'b.jsonl', 'c.jsonl']
-        """
-        return self._make_sampler(make_dataset_spec(name, length, 1, seed, is_itemized=True), 1).iter_items()
-
-    def _make_sampler(self, spec: DataAssignment, batch_size: int) -> AssignedBatchSampler:
-        if self._ranks is not None:
-            raise ConfigError("the server cannot split the data for several processes that are one worker").with_hint(
-                "split the data with torch's DistributedSampler, or make each rank a separate worker with "
-                "join(process_group=None)"
-            )
-        if not self._is_open:
-            raise SessionFailedError("data can only be split in the process that has joined, until the session closes")
-        return AssignedBatchSampler(spec, batch_size, self._servers.primary_connection, self._servers.primary)
 
     # --- Evaluating and saving ------------------------------------------------------------------------------
 
@@ -830,7 +762,6 @@ class Session:
         if config is not None and config.final_round is FinalRound.NONE:
             self._wait_until_drained()  # No final round will collect the remaining progress.
         servers.stats.draining = True
-        servers.primary_connection.data_cursors.release_untrained_samples()
         if not servers.stop_requested:  # Otherwise the run ends anyway, and the heartbeat would overtake the reason.
             servers.primary_connection.request_heartbeat()
         self._synchronize()

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from loscar_core.backports import StrEnum
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.data.micro_batches import TICKS_PER_STEP
-from loscar_core.data.sample_dispatcher import DataDispatcher
 from loscar_core.errors import ConfigError, DivergedError, JoinUrlRevokedError, LoscarError, RoundMismatchError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
@@ -109,7 +108,6 @@ class ServerState:
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
         self.final_masks: dict[int, str] = {}  # The first worker that reported each fingerprint.
-        self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
         self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
@@ -247,10 +245,6 @@ class ServerState:
     def remove(self, member: Member, reason: LeaveReason, detail: str, *, exits: bool = False) -> None:
         """Remove a member without closing its stream. If `exits` is true, the worker is not expected to return."""
         self.effects.append(fx.MemberLeft(self.members.remove(member, reason, detail, self.now)))
-        if reason is LeaveReason.STREAM_CLOSED:
-            self.data_dispatcher.on_disconnect(member.worker_id, self.now)
-        else:
-            self.data_dispatcher.on_leave(member.worker_id)
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
         self.micro_batches.on_leave(member.incarnation, self.now, may_return=may_return)

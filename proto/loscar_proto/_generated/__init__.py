@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "1ba12c935cf838c832bb1e0e9856ac615405995bb814863717f828d89a5ea89e"
+SHA256 = "657fe20b62b8b2a241a59b9d524f7e9699546db6aa05a1698a977b178aa78693"

@@ -431,24 +431,6 @@ class Validation(_message.Message):
     is_final: bool
     def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
-class DataAssignment(_message.Message):
-    __slots__ = ("name", "length", "seed", "is_itemized", "trained", "leased", "requested")
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    LENGTH_FIELD_NUMBER: _ClassVar[int]
-    SEED_FIELD_NUMBER: _ClassVar[int]
-    IS_ITEMIZED_FIELD_NUMBER: _ClassVar[int]
-    TRAINED_FIELD_NUMBER: _ClassVar[int]
-    LEASED_FIELD_NUMBER: _ClassVar[int]
-    REQUESTED_FIELD_NUMBER: _ClassVar[int]
-    name: str
-    length: int
-    seed: int
-    is_itemized: bool
-    trained: _containers.RepeatedScalarFieldContainer[int]
-    leased: _containers.RepeatedScalarFieldContainer[int]
-    requested: int
-    def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., trained: _Optional[_Iterable[int]] = ..., leased: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
-
 class MicroBatchLedger(_message.Message):
     __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks")
     DONE_FIELD_NUMBER: _ClassVar[int]
@@ -532,18 +514,16 @@ class MicroBatchAssignment(_message.Message):
     def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("timestamp_ns", "round", "report", "data", "micro_batches")
+    __slots__ = ("timestamp_ns", "round", "report", "micro_batches")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
-    DATA_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     round: int
     report: WorkerReport
-    data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
     micro_batches: MicroBatchReport
-    def __init__(self, timestamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., micro_batches: _Optional[_Union[MicroBatchReport, _Mapping]] = ...) -> None: ...
+    def __init__(self, timestamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., micro_batches: _Optional[_Union[MicroBatchReport, _Mapping]] = ...) -> None: ...
 
 class SnapshotChunk(_message.Message):
     __slots__ = ("kind", "offset", "total", "values", "deflated_size")
@@ -734,22 +714,20 @@ class Commit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., async_applied: _Optional[_Union[InclusionTable, _Mapping]] = ..., steps: _Optional[int] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "data", "micro_batches", "is_discarded")
+    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
-    DATA_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     IS_DISCARDED_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     pending_workers: int
     steps: int
     round: int
-    data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
     micro_batches: MicroBatchAssignment
     is_discarded: bool
-    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., micro_batches: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ..., is_discarded: bool = ...) -> None: ...
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ..., is_discarded: bool = ...) -> None: ...
 
 class LogMessage(_message.Message):
     __slots__ = ("text", "is_informational")
@@ -810,7 +788,7 @@ class StopReply(_message.Message):
     def __init__(self) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account", "finish_reason")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account", "finish_reason")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -831,7 +809,6 @@ class SavedState(_message.Message):
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    DATA_FIELD_NUMBER: _ClassVar[int]
     LOST_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     PENDING_STOP_REASON_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -844,14 +821,13 @@ class SavedState(_message.Message):
     layout: Layout
     state: SnapshotHeader
     residual_lost_round: int
-    data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
     lost_progress: _containers.ScalarMap[str, str]
     pending_stop_reason: str
     micro_batches: MicroBatchLedger
     dropped_steps: _containers.ScalarMap[str, int]
     account: RunAccount
     finish_reason: str
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ..., finish_reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ..., finish_reason: _Optional[str] = ...) -> None: ...
 
 class RunAccount(_message.Message):
     __slots__ = ("workers", "warnings", "validation", "script", "total_steps", "outage_s")

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.data.micro_batches import ScriptSetting
-from loscar_core.data.sample_ranges import DataAssignment, SampleRange
+from loscar_core.data.ranges import Range
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.blocks import Block
@@ -38,7 +38,6 @@ MAX_SLOT = (1 << 31) - 1
 MAX_TERM_STARTS = 1 << 14
 MAX_RECENT_ROUNDS = 256
 MAX_STALE_BLOCKS = 4096
-MAX_DATA_SETS = 64
 MAX_RANGE_ENDPOINTS = 1 << 16
 MAX_TEXT_LENGTH = 500
 
@@ -209,21 +208,17 @@ def config_from_pb(message: pb.RunConfig) -> RunConfig:
         raise MalformedMessageError(f"invalid run configuration: {error}") from None
 
 
-def ranges_to_pb(ranges: Sequence[SampleRange]) -> list[int]:
+def ranges_to_pb(ranges: Sequence[Range]) -> list[int]:
     return [number for numbers in ranges for number in numbers]
 
 
-def ranges_from_pb(numbers: Sequence[int]) -> tuple[SampleRange, ...]:
+def ranges_from_pb(numbers: Sequence[int]) -> tuple[Range, ...]:
     check_at_most(len(numbers), "number of range endpoints", MAX_RANGE_ENDPOINTS)
     pairs = tuple(zip(numbers[::2], numbers[1::2], strict=True))
     for start, stop in pairs:
         if not start < stop <= MAX_COUNTER:
             raise MalformedMessageError(f"invalid range [{start}, {stop})")
     return pairs
-
-
-def assignment_from_pb(message: pb.DataAssignment) -> DataAssignment:
-    return CONVERTER.from_pb(DataAssignment, message)
 
 
 def snapshot_chunk_to_pb(chunk: m.SnapshotChunk) -> pb.SnapshotChunk:
@@ -284,7 +279,7 @@ CONVERTER = DataclassConverter(
         TermHistory: (term_history_to_pb, term_history_from_pb),
         RoundPlan: (plan_to_pb, plan_from_pb),
         RunConfig: (config_to_pb, config_from_pb),
-        tuple[SampleRange, ...]: (ranges_to_pb, ranges_from_pb),
+        tuple[Range, ...]: (ranges_to_pb, ranges_from_pb),
         SelectionKind: (lambda kind: kind.code, selection_from_pb),
         dict[bytes, InclusionEntry]: (lambda table: inclusion_to_pb(table) if table else None, inclusion_from_pb),
     },
@@ -298,7 +293,6 @@ CONVERTER = DataclassConverter(
         (m.CatchUp, "steps"): partial(check_at_most, description="step count"),
         (m.StopRun, "reason"): sanitize_text,
         "detail": sanitize_text,
-        (DataAssignment, "name"): sanitize_text,
         (ScriptSetting, "name"): sanitize_text,
         (ScriptSetting, "value"): sanitize_text,
         "device": sanitize_text,
@@ -309,7 +303,6 @@ CONVERTER = DataclassConverter(
         (m.Welcome, "elapsed_s"): _check_elapsed,
         (m.OpenRound, "elapsed_s"): _check_elapsed,
         "stale": _bounded_list_reader(MAX_STALE_BLOCKS, lambda block: Block(block.start, block.stop), "stale blocks"),
-        "data": _bounded_list_reader(MAX_DATA_SETS, assignment_from_pb, "datasets"),
         "recent_rounds": _bounded_list_reader(MAX_RECENT_ROUNDS, _history_entry_from_pb, "committed rounds"),
     },
     message_types={HistoryEntry: pb.CommittedRound},

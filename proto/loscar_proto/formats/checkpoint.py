@@ -26,7 +26,6 @@ from loscar_core.worker.current_round import make_worker_round
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import (
     CONVERTER,
-    assignment_from_pb,
     layout_from_pb,
     layout_to_pb,
     mask_to_bytes,
@@ -152,7 +151,6 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         layout=layout_to_pb(saved.layout),
         state=CONVERTER.to_pb(saved.replica.snapshot_header(saved.config, saved.elapsed_s, MAX_SAVED_HISTORY_ROUNDS)),
         residual_lost_round=saved.residual_lost_round,
-        data=map(CONVERTER.to_pb, saved.data),
         lost_progress=saved.lost_progress,
         dropped_steps=saved.dropped_steps,
         finish_reason=saved.finish_reason,
@@ -174,7 +172,6 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
         residual=residual,
         elapsed_s=header.elapsed_s,
         residual_lost_round=check_at_most(message.residual_lost_round, "round"),
-        data=tuple(map(assignment_from_pb, message.data)),
         finish_reason=message.finish_reason,
         pending_stop_reason=message.pending_stop_reason,
         lost_progress=dict(message.lost_progress),

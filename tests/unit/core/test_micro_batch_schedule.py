@@ -20,7 +20,7 @@ from loscar_core.data.micro_batches import (
     MicroBatchCursor,
     MicroBatchReport,
 )
-from loscar_core.data.sample_ranges import total_length
+from loscar_core.data.ranges import total_length
 from loscar_core.errors import MalformedMessageError
 
 STEPS = 400

@@ -9,7 +9,6 @@ import typing
 from collections import deque
 from enum import Enum
 from functools import cache
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -27,7 +26,6 @@ from loscar_core.data.micro_batches import (
     StepFingerprint,
     TickRange,
 )
-from loscar_core.data.sample_ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.buckets import make_buckets
@@ -207,10 +205,6 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"digest": U32}
     if cls is ScriptSetting:
         special = {"name": LINES, "value": LINES}
-    if cls is DataAssignment:
-        ends = st.lists(U62, max_size=3, unique=True).map(sorted)
-        ranges = ends.map(lambda bounds: tuple(pairwise(bounds)))
-        special = {"name": LINES, "length": st.integers(1, 1 << 40), "trained": ranges, "leased": ranges}
     built = st.fixed_dictionaries(fields_of(cls, special)).map(lambda values: cls(**values))
     if cls is m.Commit:
         # The next plan's number is left out on the wire: it follows from the committed round's.

@@ -30,7 +30,7 @@ from loscar_core.data.micro_batches import (
     ScriptSetting,
     StepFingerprint,
 )
-from loscar_core.data.sample_ranges import total_length
+from loscar_core.data.ranges import total_length
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
 from loscar_core.units import ceil_div
 
@@ -128,8 +128,8 @@ class WorkSplitter:
         self._stats = servers.primary.stats
         self._generation = config.generation
         self._settings = settings
-        self._table = self._connection.data_cursors
-        self._cursor = self._table.micro_batches
+        self._mailbox = self._connection.micro_batches
+        self._cursor = self._mailbox.cursor
         self._cursor.position = first_step * TICKS_PER_STEP
         self._applies_first_step = session.status.joined_at_start  # Otherwise the run is past that step.
         self._per_step = 1
@@ -149,7 +149,7 @@ class WorkSplitter:
         self._buffers = session.internals.flat_model.buffers
         self._norm_layers = [m for m in session.internals.flat_model.module.modules() if isinstance(m, NormBase)]
         self._scaled_statistics = ExitStack()
-        self._table.follows_micro_batches = True
+        self._mailbox.follows_micro_batches = True
 
     @property
     def loss_of_others(self) -> float | None:
@@ -174,7 +174,7 @@ class WorkSplitter:
         applies = self._applies_first_step
         self._per_step = min(per_step, MAX_MICRO_BATCHES_PER_STEP)
         self._num_passes += num_passes
-        with self._table.condition:
+        with self._mailbox.condition:
             if applies:
                 self._cursor.pass_empty_ticks(step * TICKS_PER_STEP)  # A gradient scaler has omitted these steps.
             for index in range(num_passes):
@@ -192,9 +192,9 @@ class WorkSplitter:
         """
         self._stop_timer()
         self._record_fingerprint(batch)
-        with self._table.condition:
+        with self._mailbox.condition:
             self._per_step = min(batch.per_step, MAX_MICRO_BATCHES_PER_STEP)
-            self._table.make_micro_batch_report = self._make_report
+            self._mailbox.make_micro_batch_report = self._make_report
             self._cursor.pass_empty_ticks(batch.step * TICKS_PER_STEP)
             is_own = self._wait_for_assignment(batch)
             if not any(self._step_weights[: batch.index]):
@@ -234,7 +234,7 @@ class WorkSplitter:
         step = self._current_step
         if step is None or step.step != batch.step:
             if step is not None:
-                with self._table.condition:
+                with self._mailbox.condition:
                     self._ended_steps.append(step)
             step = StepFingerprint(batch.step, self._hasher.digest(batch.data), 0, 0)
         self._current_step = replace(
@@ -257,7 +257,7 @@ class WorkSplitter:
                 log.warning("training pauses until the server is reachable and assigns further micro-batches")
             self._request_more()
             has_waited = True
-            self._table.condition.wait(POLL_INTERVAL_S)
+            self._mailbox.condition.wait(POLL_INTERVAL_S)
         queued = total_length(self._cursor.upcoming) * self._per_step / TICKS_PER_STEP
         if 2 * queued * self._compute_timer.mean_s < self._lookahead_s and 2 * queued < MAX_HELD_MICRO_BATCHES:
             self._request_more()
@@ -269,8 +269,8 @@ class WorkSplitter:
 
     def _request_more(self) -> None:
         # Regular heartbeats carry the report too, so a lost reply delays the next request only until one of them.
-        if not self._table.awaits_micro_batches:
-            self._table.awaits_micro_batches = True
+        if not self._mailbox.awaits_micro_batches:
+            self._mailbox.awaits_micro_batches = True
             self._connection.request_heartbeat()
 
     @property
@@ -293,7 +293,7 @@ class WorkSplitter:
             skip_s=self._skip_timer.mean_s,
             lookahead_s=0.0 if self._stats.draining else self._lookahead_s,
             steps=steps,
-            settings=self._settings if self._table.needs_settings else (),
+            settings=self._settings if self._mailbox.needs_settings else (),
         )
 
     # --- Steps ----------------------------------------------------------------------------------------------
@@ -305,11 +305,11 @@ class WorkSplitter:
         self._stats.pass_weights = tuple(self._step_weights)
         if applies and self._running_timer is self._skip_timer:
             self._stop_timer()  # The update is no cost of skipping.
-        with self._table.condition:
+        with self._mailbox.condition:
             self._cursor.on_update(applies=applies)
             if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
                 self._stats.script_steps[self._stats.steps :] = [ceil_div(self._cursor.position, TICKS_PER_STEP)]
-            self._table.make_micro_batch_report = self._make_report
+            self._mailbox.make_micro_batch_report = self._make_report
         plan = self._sync.communicator.status.plan
         if plan is not None and plan.kind.ends_training:
             self._connection.request_heartbeat()  # The server is about to log the final counts.
@@ -324,7 +324,7 @@ class WorkSplitter:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
         if optimizer not in self._scalers:
             self._scalers[optimizer] = OptimizerScaler(optimizer, self._cursor.position // TICKS_PER_STEP)
-        with self._table.condition:
+        with self._mailbox.condition:
             own_stride = max(1.0, self._cursor.stride / self._cursor.assignment.cells_per_step)
         self._scalers[optimizer].scale(optimizer, self._steps_per_update, own_stride, undo)
 
@@ -334,7 +334,7 @@ class WorkSplitter:
         if self._session.finished or self._session.closed or self._stats.draining:
             return
         self.has_ended_run = True
-        with self._table.condition:
+        with self._mailbox.condition:
             self._cursor.pass_empty_ticks(ceil_div(self._cursor.position, TICKS_PER_STEP) * TICKS_PER_STEP)
         log.info(
             "%s computed %d of the script's %d micro-batches after joining; computing one took %.3g s and skipping one "

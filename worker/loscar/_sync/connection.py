@@ -22,8 +22,8 @@ from typing import Any, TypeVar
 
 import grpc
 
-from loscar._sync.data_assignments import DataCursorTable
 from loscar._sync.event_loop import get_shared_loop, register_server_address
+from loscar._sync.micro_batch_mailbox import MicroBatchMailbox
 from loscar._sync.retry_policy import RetryPolicy
 from loscar._sync.stream_monitor import DEFAULT_HEARTBEAT_S, StreamMonitor
 from loscar_core.errors import (
@@ -121,7 +121,7 @@ class Connection:
         connected: Whether a server has accepted the worker on a call that is still open.
         rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
         download_progress: Received fraction of the model or round result in transfer, as of the last heartbeat.
-        data_cursors: The worker's data assignments, which the heartbeats report and refill.
+        micro_batches: The worker's assigned micro-batches, which the heartbeats report and refill.
     """
 
     _loop: asyncio.AbstractEventLoop  # Set by `start`.
@@ -135,7 +135,7 @@ class Connection:
         self.connected = False
         self.rtt_s: float | None = None
         self.download_progress = 0.0
-        self.data_cursors = DataCursorTable()
+        self.micro_batches = MicroBatchMailbox()
         self._security = options.security
         self._bandwidth = options.bandwidth
         self._retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
@@ -237,13 +237,11 @@ class Connection:
             self.download_progress = self.engine.download_progress
             report = replace(self._make_report(), rtt_s=self.rtt_s)
             heartbeat = self.engine.make_heartbeat(time.perf_counter_ns(), report)
-            data = self.data_cursors.make_report(heartbeat.timestamp_ns)
-            self._send(replace(heartbeat, data=data, micro_batches=self.data_cursors.report_micro_batches()))
+            self._send(replace(heartbeat, micro_batches=self.micro_batches.report_micro_batches()))
 
     def leave(self, reason: LeaveReason, detail: str = "") -> None:
         """Notify the server that the worker is leaving, and make `run` return."""
         if self._outbox is not None and not self._outbox.closing:
-            self.data_cursors.on_disconnect()  # Lets the last heartbeat report all trained samples.
             self.send_heartbeat()
             self._send(Leave(reason, detail))
             self._outbox.close(None)
@@ -351,7 +349,7 @@ class Connection:
         self._snapshot_chunks.clear()
         self.engine.on_disconnect()
         self._deliver(())  # Lets the communicator publish that no round is open.
-        self.data_cursors.on_disconnect()
+        self.micro_batches.on_disconnect()
 
     async def _run_call(self, target: str, welcome_timeout_s: float) -> None:
         """Begin or resume the stream on a new channel. Raise the error that ended the call, unless this worker left."""
@@ -512,13 +510,11 @@ class Connection:
             match effect:
                 case SendMessage(message):
                     self._send(message)
-                case HeartbeatAcked(timestamp_ns, data, micro_batches):
+                case HeartbeatAcked(timestamp_ns, micro_batches):
                     self.rtt_s = (time.perf_counter_ns() - timestamp_ns) / 1e9
                     self._monitor.on_heartbeat_reply()
                     if micro_batches is not None:
-                        self.data_cursors.on_micro_batches(micro_batches)
-                    if self.data_cursors.on_reply(timestamp_ns, data):
-                        self.send_heartbeat()
+                        self.micro_batches.on_micro_batches(micro_batches)
                 case AggregateUpdate(plan=plan) if self._outbox is not None:
                     self._outbox.discard_through_round(plan.round)
                 case LogWarning(text, is_informational, is_from_server):

@@ -1,0 +1,44 @@
+"""Arithmetic on lists of half-open ranges."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from typing import TypeVar
+
+Bound = TypeVar("Bound", int, float)
+
+Range = tuple[int, int]
+"""A half-open range [start, stop)."""
+
+MAX_REPORTED_RANGES = 4096
+"""Maximum number of ranges in each list of a worker's report."""
+
+
+def total_length(ranges: Iterable[Range]) -> int:
+    return sum(stop - start for start, stop in ranges)
+
+
+def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bound]]:
+    """Return the union of `ranges` as sorted ranges that neither overlap nor touch."""
+    merged: list[tuple[Bound, Bound]] = []
+    for start, stop in sorted(ranges):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(stop, merged[-1][1])
+        else:
+            merged.append((start, stop))
+    return merged
+
+
+def subtract_ranges(ranges: Iterable[Range], excluded: Iterable[Range]) -> list[Range]:
+    """Return `ranges` in their original order, without the numbers in `excluded`."""
+    gaps = merge_ranges((start, stop) for start, stop in excluded if start < stop)
+    gap_ends = [stop for _, stop in gaps]
+    remaining = []
+    for first, stop in ranges:
+        start, index = first, bisect_right(gap_ends, first)
+        while index < len(gaps) and gaps[index][0] < stop:
+            remaining.append((start, gaps[index][0]))
+            start, index = gaps[index][1], index + 1
+        remaining.append((start, stop))
+    return [(start, stop) for start, stop in remaining if start < stop]
