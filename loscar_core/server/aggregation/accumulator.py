@@ -391,7 +391,10 @@ class RoundAccumulator:
         assert state.weights is not None
         weights = dict(zip(state.included, state.weights.buffer_weights, strict=True))
         changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]
-        others = self.straggler_buffers.get(state.bucket.start, {}).values()
+        # A straggler trains on while the final round waits for it, which overstates its speed.
+        limit = max(weights.values(), default=0.0) or 1.0
+        stragglers = self.straggler_buffers.get(state.bucket.start, {}).values()
+        others = [(min(weight, limit), values) for weight, values in stragglers]
         entries = [*((weights[slot], state.updates[slot].decode()) for slot in changed), *others]
         if not entries:
             return None

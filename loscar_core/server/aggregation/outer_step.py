@@ -61,6 +61,9 @@ WARMUP_SWEEPS = 4
 MOMENTUM_RATE, MOMENTUM_GAIN = 0.2, 5.5
 """The constants r and c."""
 
+MIN_MOMENTUM_SPEED = 1.4
+"""Lower limit of k. Even one worker needs momentum, to restore the progress that the whitening has shrunk."""
+
 NUM_SQUARINGS = 11
 """Eigenvalues of U Uᵀ below MAX_BLOCK_ROWS / 2^NUM_SQUARINGS, which is 3% of their mean, all get about equal gains."""
 
@@ -113,7 +116,7 @@ class OuterStep:
 
     def apply(self, update: Floats, momentum: Floats) -> None:
         """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
-        gain = MOMENTUM_GAIN * (1 - 1 / max(1.0, self.total_speed))
+        gain = MOMENTUM_GAIN * (1 - 1 / max(MIN_MOMENTUM_SPEED, self.total_speed))
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             products = np.add.reduceat(update * momentum, np.arange(0, update.size, QUANTIZATION_BLOCK_SIZE))

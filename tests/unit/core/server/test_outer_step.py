@@ -183,6 +183,15 @@ def test_server_moves_at_least_by_the_sum_of_updates_that_persist() -> None:
     assert remaining_dominant_part(changes(update, update)[-1], update) > 2
 
 
+def test_whitening_does_not_slow_the_steady_progress_of_one_worker() -> None:
+    update = typical_update()
+    step, momentum = OuterStep((MatrixSpan(0, update.size, 256),), 1.0), np.zeros(update.size, np.float32)
+    for _ in range(5):
+        result = update.copy()
+        step.apply(result.reshape(-1), momentum)
+    assert remaining_dominant_part(result, update) > 1
+
+
 def test_momentum_matches_its_formula_in_each_block() -> None:
     update, momentum = (typical_update(4, 512, seed) for seed in (0, 1))
     momentum += np.float32([[-1], [0.5], [1], [9]]) * update
