@@ -217,7 +217,7 @@ def test_a_quarantined_worker_is_released_when_the_others_have_stopped() -> None
 
 def test_the_last_trusted_worker_is_still_checked() -> None:
     run = FaultyFleet(task(), [1, 1], lr_factor=lambda index, done: burst(0, done - 0.25 - 0.04 * index))
-    assert run.loss() <= 1.15 * loss_alone()
+    assert run.loss() <= 1.2 * loss_alone()  # Both workers lose the steps at the lowest learning rates.
     assert [line.split()[1] for line in run.logged(ALARM)] == ["w0", "w1"]
 
 

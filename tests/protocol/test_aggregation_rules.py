@@ -1,0 +1,50 @@
+"""Each rule of the aggregation has a test elsewhere that fails without the rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from loscar_core.server.aggregation import outer_step, rare_rows, step_tracker, weighting
+from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
+from tests.protocol import test_heterogeneous_fleets as fleets
+from tests.protocol import test_late_updates as outages
+from tests.protocol import test_rare_and_unchanged_weights as rows
+from tests.unit.core.server import test_outer_step as outer
+from tests.unit.core.server import test_weighting as weights
+
+slow_worker = partial(fleets.test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine, "three slow", "adam")
+small_batches = partial(fleets.test_different_batch_sizes_learn_as_well_as_the_better_machine, "sgd", 0.1)
+outage = outages.test_training_during_an_outage_is_kept_if_the_other_worker_is_far_slower
+late_update = partial(weights.test_late_progress_is_not_applied_on_top_of_the_progress_of_the_others, 5)
+false_count = partial(weights.test_a_false_step_count_is_never_worse_than_the_plain_mean, 2**63, 1e-3)
+own_rows = rows.test_rows_of_a_slow_worker_learn_as_if_it_trained_them_alone
+one_worker = outer.test_whitening_does_not_slow_the_steady_progress_of_one_worker
+low_rank = partial(outer.test_update_of_low_rank_is_kept_and_gets_no_new_directions, 2)
+
+RULES: dict[str, tuple[Callable[[], None], object, str, object]] = {
+    "speeds": (slow_worker, WorkerStepTracker, "recent_steps", lambda *_: None),
+    "batch sizes": (small_batches, WorkerStepTracker, "step_size", lambda *_: 1.0),
+    "late updates": (late_update, WorkerStepTracker, "stale_update_discount", lambda *_: 1.0),
+    "reserved weight": (late_update, step_tracker, "RESERVED_SWEEPS", 0.0),
+    "lowest speed": (false_count, weighting, "MIN_RELATIVE_WORKER_SPEED", 0.0),
+    "rare rows": (partial(own_rows, "default"), rare_rows, "MAX_UNTRAINED_RATIO", -1.0),
+    "decaying rows": (partial(own_rows, "weight decay"), rare_rows, "MIN_DECAYING_ROW", 10**9),
+    "fade-in": (outage, outer_step, "WARMUP_SWEEPS", 1e-9),
+    "momentum": (outer.test_server_moves_at_least_by_the_sum_of_updates_that_persist, outer_step, "MOMENTUM_GAIN", 0),
+    "momentum of one worker": (one_worker, outer_step, "MIN_MOMENTUM_SPEED", 1.0),
+    "noise gain": (low_rank, outer_step, "MAX_NOISE_GAIN", 1e9),
+}
+"""The test of each rule, and the attribute and value that disable the rule."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", RULES)
+def test_case_fails_without_its_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    case, owner, name, value = RULES[rule]
+    case()  # This also caches the case's reference losses while the rule still applies.
+    monkeypatch.setattr(owner, name, value)
+    with pytest.raises(AssertionError):
+        case()
