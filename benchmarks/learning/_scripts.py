@@ -2,8 +2,8 @@
 
     python _scripts.py NAME DATA_DIR SEED SECONDS
 
-A script sleeps in its forward passes, so that its whole training would take SECONDS. It waits for the file `start`
-after its imports, keeps the completed fraction of its loop in `progress`, and writes `result.json`.
+A script sleeps in its forward passes, so that its whole training would take SECONDS. It keeps the completed fraction
+of its loop in the file `progress`, waits at the fraction in `limit`, and writes `result.json`.
 """
 
 from __future__ import annotations
@@ -212,9 +212,10 @@ class Machine:
             self._due_s = time.monotonic() + self._pass_s
 
 
-def wait_for_start() -> None:
-    Path("progress").write_text("0")
-    while not Path("start").exists():
+def report_progress(fraction: float) -> None:
+    """Publish the completed fraction of the loop, and wait while the benchmark holds the script there."""
+    Path("progress").write_text(str(fraction))
+    while fraction >= float(Path("limit").read_text() or 0):
         time.sleep(0.02)
 
 
@@ -223,7 +224,7 @@ def train_with_trainer(recipe: Recipe, seed: int) -> float:
 
     class Progress(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            Path("progress").write_text(str(state.global_step / recipe.steps))
+            report_progress(state.global_step / recipe.steps)
 
     inputs, targets = recipe.draw("train", recipe.steps * recipe.batch_size, torch.Generator().manual_seed(seed))
     arguments = TrainingArguments(
@@ -236,7 +237,7 @@ def train_with_trainer(recipe: Recipe, seed: int) -> float:
         optimizers=(recipe.optimizers[0], None),
         callbacks=[Progress()],
     )
-    wait_for_start()
+    report_progress(0)
     trainer.train()
     return recipe.validate(recipe.model)
 
@@ -248,7 +249,7 @@ def train_in_loop(recipe: Recipe, seed: int) -> float:
         for optimizer in recipe.optimizers
     ]
     average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(recipe.ema_decay)) if recipe.ema_decay else None
-    wait_for_start()
+    report_progress(0)
     for step in range(recipe.steps):
         for _ in range(recipe.accumulation):
             inputs, targets = recipe.draw("train", recipe.batch_size, generator)
@@ -262,7 +263,7 @@ def train_in_loop(recipe: Recipe, seed: int) -> float:
         if average is not None:
             average.update_parameters(model)
         if step % (recipe.steps // 100) == 0:
-            Path("progress").write_text(str(step / recipe.steps))
+            report_progress(step / recipe.steps)
     return recipe.validate(model if average is None else average)
 
 

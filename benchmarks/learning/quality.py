@@ -10,13 +10,14 @@ no higher on average, and no script more than 5 %. The limit is 5 % behind a slo
 Each run saves its result in `--runs`, and is not repeated while that file exists. The benchmark downloads CIFAR-10,
 MNIST, tiny Shakespeare and Pythia-14M.
 
-    python benchmarks/learning/quality.py      about an hour
+    python benchmarks/learning/quality.py      about 90 minutes
     python benchmarks/learning/quality.py --fleets two --seeds 0 --output FILE      three minutes
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import shlex
@@ -120,11 +121,20 @@ class Commands(ExitStack):
     def start(self, name: str, command: Sequence[str]) -> None:
         home = self._directory / name
         home.mkdir(parents=True)
+        self.allow([name], 0)
         with (home / "log").open("wb") as log:
             environment = os.environ | {"OMP_NUM_THREADS": "1"}
             process = subprocess.Popen(command, cwd=home, env=environment, stdout=log, stderr=log)
         self.processes[name] = self.enter_context(process)
         self.callback(process.terminate)
+
+    def allow(self, names: Sequence[str], fraction: float = math.inf) -> None:
+        """Let the scripts train up to this fraction of their loops."""
+        for name in names:
+            (self._directory / name / "limit").write_text(str(fraction))
+
+    def wait_for_progress(self, names: Sequence[str], fraction: float) -> None:
+        self.wait_until(lambda: all(float(self.read(f"{name}/progress") or -1) >= fraction for name in names))
 
     def read(self, file: str) -> str:
         path = self._directory / file
@@ -156,11 +166,13 @@ def train(script: Sequence[str], fleet: Fleet | None, options: Sequence[str], di
                 join = ["join", url, "--name", f"machine{index}"]
                 commands.start(str(index), _bench.loscar([*join, "--", *script, str(ALONE_S / speed)]))
         machines = [name for name in commands.processes if name != "link"]
-        commands.wait_until(lambda: all(commands.read(f"{name}/progress") for name in machines))
-        (directory / "0" / "start").touch()
-        commands.wait_until(lambda: fleet is None or float(commands.read("0/progress") or 0) >= fleet.joins_at)
-        for name in machines[1:]:
-            (directory / name / "start").touch()
+        commands.wait_for_progress(machines, 0)
+        if fleet is not None and fleet.joins_at:
+            # The first machine waits while the second skips forward, which could take the rest of so short a run.
+            for name in machines:
+                commands.allow([name], fleet.joins_at)
+                commands.wait_for_progress([name], fleet.joins_at)
+        commands.allow(machines)
         commands.wait_until(lambda: all(commands.processes[name].poll() == 0 for name in machines))
         return dict(json.loads(commands.read("0/result.json")))
 
