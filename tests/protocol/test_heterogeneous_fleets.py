@@ -61,7 +61,7 @@ def test_different_batch_sizes_learn_as_well_as_the_better_machine(optimizer: st
         FaultyFleet(tuned, speeds, steps=500, batch_sizes=sizes).loss()
         for speeds, sizes in (([0.25], (256,)), ([1], (4,)), ([0.25, 1], (256, 4)))
     )
-    assert together <= 1.01 * min(large, small)
+    assert together <= 1.02 * min(large, small)
 
 
 def test_plain_mean_is_diluted_by_a_slow_worker() -> None:

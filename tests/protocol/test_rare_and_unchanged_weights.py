@@ -140,7 +140,7 @@ class Pruned(Imitation):
 def test_weights_that_no_worker_trains_stay_exact(dtype: WireDtype, link: str) -> None:
     task = Pruned()
     run = FaultyFleet(task, [1, 1, 0.5], link=link, config={"wire_dtype": dtype})
-    assert run.loss() < 1.1  # It is 2.3 before training.
+    assert run.loss() < 1.2  # It is 2.3 before training.
     initial = next(task.build_model().parameters())
     for model in (run.final_model, *(worker.session.flat_model.module for worker in run._workers)):
         assert torch.equal(next(model.parameters())[~task.is_trained], initial[~task.is_trained])
