@@ -47,9 +47,17 @@ class MissingFinalUpdateTracker:
             )
             if self._aggregator.weighting.guard.is_quarantined(member.name):
                 reasons[member.name] = "its updates were discarded as harmful"
-            elif has_trained and member.worker_id not in complete:
+            elif has_trained and member.worker_id not in complete and not self._has_nothing_left(member):
                 reasons[member.name] = self._late_reason(member)
         return reasons
+
+    def _has_nothing_left(self, member: Member) -> bool:
+        """Return whether a worker has been given no work for so long that regular rounds have taken all its steps."""
+        aggregator = self._aggregator
+        if not aggregator.config.split_work or not aggregator.is_idle(member):
+            return False
+        record = aggregator.weighting.work.records[member.name]
+        return record.update_steps == 0 and record.total_steps == record.max_steps
 
     def missed_final_round(self, member: Member) -> bool:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""

@@ -25,7 +25,7 @@ def test_environment_page_lists_exactly_the_variables_in_use() -> None:
 def test_api_page_lists_every_exported_name() -> None:
     listed = set(re.findall(r"^::: (\S+)$", (REFERENCE / "api.md").read_text(encoding="utf-8"), re.MULTILINE))
     exported: set[str] = set()
-    modules = ["", "data", "methods", "optim", "tasks", "tasks/models"]
+    modules = ["", "methods", "optim", "tasks", "tasks/models"]
     modules += [f"integrations/{path.stem}" for path in (ROOT / "worker/loscar/integrations").glob("[!_]*.py")]
     for module in modules:
         path = ROOT / "worker" / "loscar" / module

@@ -24,7 +24,7 @@ from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
 
 FLAGS = ["--min-workers", "1", "--wire-dtype", "float32", "--worker-timeout", "10m", "--run-name", "preempted"]
-FLAGS += ["--outer-step", "off"]  # The tests count the steps by the distance that the weights have moved.
+FLAGS = ["--outer-step", "off", *FLAGS]  # The tests count the steps by the distance that the weights have moved.
 
 
 class RestartableWorker:

@@ -13,7 +13,7 @@ from loscar_core.data.micro_batch_schedule import ScheduledWorker
 from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchReport, StepFingerprint
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
-from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member
+from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member, OneTimeWarning
 from loscar_core.server.phases.base import ServerState
 
 NUM_DIFFERING_STEPS = 3
@@ -37,7 +37,7 @@ LONGER_SCRIPT_FACTOR = 30.0
 """A script that trains on after another has stopped early gets this much more time, because it may be evaluating."""
 
 MIN_AVERAGES_PER_RUN = 8
-"""With fewer averages of each weight, a second machine makes the model worse (benchmarks/learning/quality.py)."""
+"""With fewer averages of each weight, a second machine makes the model worse (docs/development/design.md)."""
 
 MIN_SLOW_SWEEP_S = 2.0
 """A link that averages the model faster is never too slow. Only a trial run of seconds has too few averages with it."""
@@ -81,9 +81,19 @@ def _exclude_if_link_is_too_slow(server: ServerState, member: Member, worker: Sc
     """Give a worker no work while its link allows too few averages in the run, and tell the user."""
     sync, stats = server.handler.aggregator, member.stats
     total_steps = worker.report.total_steps or (stats.report.work.total_steps if stats.report.work else 0)
-    if sync is None or sync.is_final_round or not total_steps or len(stats.sweep_estimates_s) < RECENT_LATENCY_SAMPLES:
+    if sync is None or sync.is_final_round or len(stats.sweep_estimates_s) < RECENT_LATENCY_SAMPLES:
         return
     sweep_s = min(stats.sweep_estimates_s)
+    if not total_steps:
+        needed_s = MIN_AVERAGES_PER_RUN * sweep_s
+        may_harm = sweep_s > MIN_SLOW_SWEEP_S and needed_s > server.handler.elapsed_s(server.now)
+        if may_harm and member.should_warn_once(OneTimeWarning.RARE_AVERAGES):
+            server.warn(
+                f"the connection of worker {member.name} needs {sweep_s:.0f} s to average the model. Stop that worker "
+                f"if the run will take less than {needed_s:.0f} s, because it would make the model worse",
+                *server.members.workers(),
+            )
+        return
     reports = (other.report for other in server.micro_batches.workers.values() if other.disconnected_s is None)
     run_s = total_steps / sum(1 / max(1e-6, report.compute_s * report.per_step) for report in reports)
     max_sweep_s = max(MIN_SLOW_SWEEP_S, run_s / MIN_AVERAGES_PER_RUN)

@@ -202,7 +202,7 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
         tracemalloc.stop()
     assert len(aggregates) == len(accumulator.buckets)
     assert fetched.size == dimension
-    config = RunConfig(wire_dtype=wire_dtype, final_round=FinalRound.NONE)
+    config = RunConfig(wire_dtype=wire_dtype, selection=plan.selection, final_round=FinalRound.NONE)
     scenario = ClusterScenario(dimension, (WorkerGroup(1.0, SLOW, workers),), config)
     profile = RoundProfile(
         steps=1.0,

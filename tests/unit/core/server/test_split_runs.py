@@ -348,5 +348,23 @@ def test_worker_gets_no_work_while_its_link_allows_too_few_averages(total_steps:
     play_rounds(server, latency_s=4.0)
     assert has_work() == gets_work
     assert any("w2 gets no more work" in message.text for message in server.received(1, LogMessage)) != gets_work
+    assert ("Stop that worker if the run will take less than" in log(server)) == (total_steps == 0)
     play_rounds(server, latency_s=0.1)
     assert has_work()
+
+
+@pytest.mark.parametrize("unsent_steps", [0, 5])
+def test_idle_worker_that_misses_the_final_round_is_named_only_if_it_has_unsent_steps(unsent_steps: int) -> None:
+    server = start(1, 2)
+    for number in range(1, 6):
+        if number == 5:
+            server.stop()
+        server.send(2, Heartbeat(0, 0, WorkerReport(steps=20 + unsent_steps)))
+        server.send(1, server.contribution(1.0, total_steps=20 * number, update_steps=20))
+        server.send(2, server.contribution(1.0, total_steps=20, update_steps=20 * (number == 1)))
+        server.drained(1)
+        server.drained(2)
+    server.contribute(1)
+    server.tick(server.now + 3)
+    assert server.machine.phase is ServerPhase.FINISHED
+    assert ("w2" in server.machine.ending.lost_progress) == bool(unsent_steps)
