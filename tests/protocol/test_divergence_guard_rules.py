@@ -1,4 +1,4 @@
-"""Each rule of the divergence guard has a simulated run that succeeds with the rule and fails without it."""
+"""Each rule of the divergence guard has a case that succeeds with the rule and fails without it."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from fleets import FaultyFleet, Imitation
 from torch import Tensor, nn
 
 from benchmarks._fleet import Fleet
+from loscar_core.protocol.messages import Contribution
 from loscar_core.server.aggregation import divergence_guard as guard
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
 
@@ -95,6 +96,17 @@ def hopeless_worker_is_stopped() -> bool:
     return "worker w1 has diverged" in str(run.errors.get(1))
 
 
+def quarantine_lasts_while_the_loss_is_high() -> bool:
+    """The updates of worker b shrink to just below the size that would begin a trial."""
+    checker = DivergenceGuard(3.0, is_idle=lambda _: False)
+    for number, (size, loss) in enumerate([(1.0, 1.0)] * 4 + [(9.0, 50.0)] + [(2.9, 50.0)] * 4, start=1):
+        chunk = Contribution(1, number, 0, b"", 0, total_steps=16 * number, update_steps=16, loss=1.0)
+        checker.on_contribution("a", b"a", chunk)
+        checker.on_contribution("b", b"b", replace(chunk, loss=loss))
+        checker.check_updates({"a": 1.0, "b": size}, 2, 1.0, is_last=False)
+    return checker.is_quarantined("b")
+
+
 def ignore_edits(
     self: DivergenceGuard, name: str, incarnation: bytes, chunk: Any, *, original: Any = DivergenceGuard.on_contribution
 ) -> None:
@@ -125,6 +137,7 @@ RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
         "_release_if_all_are_quarantined",
         lambda _: None,
     ),
+    "hysteresis": (quarantine_lasts_while_the_loss_is_high, guard, "QUARANTINE_SIZE_FRACTION", 1.0),
     "expulsion": (hopeless_worker_is_stopped, guard, "MAX_QUARANTINE_STEPS", math.inf),
 }
 """The case of each rule, and the attribute and value that disable the rule."""

@@ -43,6 +43,9 @@ MIN_FRACTION_OF_PEAK_SIZE = 0.25
 NEWCOMER_STEPS = 2 * TRIAL_STEPS
 """A worker with fewer steps may be warming up, so its updates are no standard for those of a much older worker."""
 
+QUARANTINE_SIZE_FRACTION = 0.5
+"""In a quarantine, a high loss counts from this fraction of the size on. The others' updates grow to repair harm."""
+
 MAX_QUARANTINE_STEPS = 300
 
 MAX_UPDATE_STEPS = 100_000
@@ -195,13 +198,14 @@ class DivergenceGuard:
                 peer = worker
             usual_size = worker.accepted_size if peer is worker else peer.size
             ratio = worker.size / self._factor / max(usual_size, MIN_FRACTION_OF_PEAK_SIZE * peer.peak_size, 1e-30)
+            min_ratio = 1.0 if worker.quarantine_steps is None else QUARANTINE_SIZE_FRACTION
             if worker.verdict is Verdict.DISCARD:
                 if worker.verdict_sweeps >= 1 and worker.steps >= worker.verdict_steps + LOSS_WINDOW_STEPS:
                     worker.size = 0.0
                     worker.set_verdict(Verdict.DISCARD if is_last else Verdict.DEFER)
             elif num_workers == 1:  # There is nobody to protect.
                 self._accept(name, is_large=False)
-            elif ratio > 1 and usual_size and _is_harmful(worker, peer, ratio):
+            elif ratio > min_ratio and usual_size and _is_harmful(worker, peer, ratio):
                 self._quarantine(name)
             elif not self._awaits_evidence(name, is_large=ratio > 1):
                 self._accept(name, is_large=ratio > 1)
