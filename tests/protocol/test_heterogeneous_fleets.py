@@ -58,7 +58,7 @@ def test_different_batch_sizes_learn_as_well_as_the_better_machine(optimizer: st
     tuned = Imitation(optimizer)
     tuned.lr = lr
     large, small, together = (
-        FaultyFleet(tuned, speeds, steps=500, batch_sizes=sizes).loss()
+        sum(FaultyFleet(tuned, speeds, steps=500, batch_sizes=sizes, config={"seed": seed}).loss() for seed in range(3))
         for speeds, sizes in (([0.25], (256,)), ([1], (4,)), ([0.25, 1], (256, 4)))
     )
     assert together <= 1.02 * min(large, small)

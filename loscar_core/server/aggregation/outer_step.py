@@ -16,7 +16,7 @@ A dominant direction can also be steady progress, for which k workers need the s
 Progress persists over time, whereas oscillation cancels. The step therefore adds a moving average m of the unchanged
 aggregates Δ, as far as Δ continues its direction. For each block of 512 values:
 
-    a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   add c (1 - 1/k) a m min(1, ‖Δ‖ / ‖m‖)
+    a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   add c k a m min(1, ‖Δ‖ / ‖m‖)
 
 The last factor lets the momentum follow a decaying learning rate. A value of Δ that is zero stays zero. The constants
 were chosen by measurement (docs/development/design.md).
@@ -58,11 +58,11 @@ MAX_GAIN = 2.0
 WARMUP_SWEEPS = 4
 """The whitening fades in over this many averages of the model. The first updates are large and mostly signal."""
 
-MOMENTUM_RATE, MOMENTUM_GAIN = 0.2, 5.5
+MOMENTUM_RATE, MOMENTUM_GAIN = 0.2, 1.2
 """The constants r and c."""
 
-MIN_MOMENTUM_SPEED = 1.4
-"""Lower limit of k. Even one worker needs momentum, to restore the progress that the whitening has shrunk."""
+MIN_MOMENTUM_SPEED, MAX_MOMENTUM_SPEED = 1.3, 3.5
+"""Limits of k. Even one worker needs momentum, to restore the progress that the whitening has shrunk."""
 
 NUM_SQUARINGS = 11
 """Eigenvalues of U Uᵀ below MAX_BLOCK_ROWS / 2^NUM_SQUARINGS, which is 3% of their mean, all get about equal gains."""
@@ -116,7 +116,7 @@ class OuterStep:
 
     def apply(self, update: Floats, momentum: Floats) -> None:
         """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
-        gain = MOMENTUM_GAIN * (1 - 1 / max(MIN_MOMENTUM_SPEED, self.total_speed))
+        gain = MOMENTUM_GAIN * min(max(self.total_speed, MIN_MOMENTUM_SPEED), MAX_MOMENTUM_SPEED)
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             products = np.add.reduceat(update * momentum, np.arange(0, update.size, QUANTIZATION_BLOCK_SIZE))

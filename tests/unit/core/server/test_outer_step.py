@@ -199,7 +199,7 @@ def test_momentum_matches_its_formula_in_each_block() -> None:
     cosines = (update * momentum).sum(axis=1, keepdims=True) / lengths / old_lengths
     average = 0.8 * momentum + 0.2 * update
     bounds = np.minimum(1, lengths / np.linalg.norm(average, axis=1, keepdims=True))
-    expected = update + 5.5 * (1 - 1 / 3) * np.maximum(0, cosines) * bounds * average
+    expected = update + 1.2 * 3 * np.maximum(0, cosines) * bounds * average
     OuterStep((), 1.0, total_speed=3).apply(update.reshape(-1), momentum.reshape(-1))
     assert relative_error(update, expected) < 1e-5
     assert relative_error(momentum, average) < 1e-5
