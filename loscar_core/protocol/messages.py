@@ -277,7 +277,6 @@ class WorkerReport:
         overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
         device: Device that holds the model, for display: "cpu" or the name of a GPU. Empty if unknown.
         batch_fingerprint: A 64-bit hash of the worker's first batches, or 0 if it is unknown.
-        final_mask_fingerprint: A hash of the weights that the loop has zeroed in the final model, or 0 for none.
         step_offset: The run's step count in the worker's local model, minus `steps`.
         work: What the worker has trained, if it measures that.
     """
@@ -296,7 +295,6 @@ class WorkerReport:
     overhead_s: float = 0.0
     device: str = ""
     batch_fingerprint: int = 0
-    final_mask_fingerprint: int = 0
     step_offset: int = 0
     work: WorkReport | None = None
 

@@ -1,4 +1,4 @@
-"""Finds workers that waste their work, by comparing the fingerprints of their first batches and final masks."""
+"""Finds workers that waste their work, by comparing the fingerprints of their first batches."""
 
 from __future__ import annotations
 
@@ -28,22 +28,6 @@ def warn_about_batches(server: ServerState, member: Member) -> None:
     unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
     if unwarned:
         server.warn(text, *unwarned)
-
-
-def warn_about_final_masks(server: ServerState, member: Member) -> None:
-    """Warn if the loop of `member` has zeroed other weights of the final model than another worker's loop."""
-    masks = server.final_masks
-    fingerprint = member.stats.report.final_mask_fingerprint
-    if len(masks) > 1 or fingerprint in masks:
-        return
-    masks[fingerprint] = member.name
-    if len(masks) > 1:
-        text = (
-            f"workers {' and '.join(masks.values())} end with different models, because their loops mask the "
-            "weights differently after each step, as AdaLoRA does. They also undo each other's training: use the same "
-            "mask on all workers"
-        )
-        server.warn(text)
 
 
 def _list_names(members: Sequence[Member]) -> str:

@@ -46,7 +46,7 @@ from loscar_core.protocol.model_layout import differing_buffers, require_same_la
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.batch_comparison import warn_about_batches, warn_about_final_masks
+from loscar_core.server.batch_comparison import warn_about_batches
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
@@ -306,8 +306,6 @@ class ServerStateMachine(ServerState):
         member.stats.record_heartbeat(heartbeat, committed_round)
         if has_new_fingerprint:
             warn_about_batches(self, member)
-        if report.final_mask_fingerprint:
-            warn_about_final_masks(self, member)
         # Before a worker has caught up, its count may precede a rollback.
         if self.phase is ServerPhase.RUNNING and member.replication.snapshot_acked and not is_discarded:
             self.reported_steps = max(self.reported_steps, report.run_steps)
@@ -380,8 +378,7 @@ class ServerStateMachine(ServerState):
             for member in self.members.by_peer.values():
                 self.send_welcome(member)
         member = self.members.add(peer, hello, self.now, caller)
-        was_included = self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0
-        if was_included or member.stats.last_contribution_s > 0:
+        if self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0:
             member.is_contributing = True
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
         self.send_welcome(member)

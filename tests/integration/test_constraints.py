@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
-from typing import Any
 
 import pytest
 import torch
@@ -13,8 +12,6 @@ from processes import Processes
 from torch import Tensor, nn
 
 import loscar
-from loscar._torch.patches import Patches
-from loscar._torch.weight_constraints import WeightConstraints
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -80,18 +77,12 @@ def test_every_step_and_the_final_model_satisfy_the_clamp(edit: Edit, processes:
     train_two(processes, train, "--max-steps", "400", "--local-steps", "4")
 
 
-@pytest.mark.parametrize("mode", ["session.step", "optimizer", "project"])
-def test_loop_that_ends_before_the_run_gets_models_within_its_bounds(mode: str, processes: Processes) -> None:
+def test_projection_keeps_the_global_model_within_the_bounds(processes: Processes) -> None:
     """No training step follows the final round or the start of `global_model()`."""
 
     def train(address: str, seed: int) -> Tensor:
         fit = Variances(clamp, seed)
-        options: dict[str, Any] = {
-            "session.step": {},
-            "optimizer": {"optimizer": fit.optimizer},
-            "project": {"project": lambda: clamp(fit.variance)},
-        }[mode]
-        with loscar.join(address, fit.model, name=f"w{seed}", **options) as session:
+        with loscar.join(address, fit.model, name=f"w{seed}", project=lambda: clamp(fit.variance)) as session:
             for _ in range(400):
                 fit.step()
                 session.step()
@@ -123,16 +114,20 @@ def test_attached_script_saves_normalized_weights_after_the_run(processes: Proce
     torch.testing.assert_close(model.weight.norm(dim=1), torch.ones(4))
 
 
-def test_reading_or_copying_weights_is_not_taken_for_an_edit() -> None:
-    model = nn.Linear(2, 2)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    constraints = WeightConstraints(list(model.parameters()), lambda stepped: stepped is optimizer)
-    patches = Patches()
-    constraints.watch(patches, None, expects_session_step=True)
-    optimizer.step()
-    average = deepcopy(model)
-    average.weight.data.lerp_(model.weight.data, 0.1)
-    constraints.on_session_step()
-    patches.close()
-    assert constraints.edited_after is None
-    assert {type(parameter) for parameter in (*model.parameters(), *average.parameters())} == {nn.Parameter}
+def mask(variance: Tensor) -> None:
+    """AdaLoRA zeroes the ranks that it has dropped after every step (PEFT 0.22.0, peft/tuners/adalora/layer.py)."""
+    variance.data[::2] = 0.01
+
+
+@pytest.mark.parametrize("edit", [mask, clamp, assign_data, deepcopy])
+def test_loop_that_edits_its_weights_after_each_step_is_warned_once(
+    edit: Edit, processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    fit = Variances(edit, 0)
+    with loscar.join(processes.server("--min-workers", "1").address, fit.model) as session:
+        for _ in range(200):
+            fit.variance.grad = torch.ones(64)
+            fit.optimizer.step()
+            edit(fit.variance)
+            session.step()
+    assert caplog.text.count("edits its weights after each step") == (edit is not deepcopy)

@@ -266,7 +266,7 @@ def join(
         for argument, given, saved in (("name", name, session.name), ("slot", slot, session.slot)):
             if given not in (None, saved):
                 log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
-    flat_model.constraints.apply()
+    flat_model.apply_constraints()
     if tune_allocator:
         tune_malloc_for_training()
     return session

@@ -32,7 +32,6 @@ from loscar._sync.status import SessionStatus
 from loscar._sync.step_counter import StepCounter
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.wait_log import WaitLogger
-from loscar._torch.final_weights_check import FinalWeightsCheck
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver, EditObserver, find_enlargement
 from loscar._torch.merge_check import MergeCheck
@@ -136,7 +135,6 @@ class Session:
         self._samples = SampleCounter(flat_model.parameters)
         self.internals = SessionInternals(flat_model, self._step_counter, ranks)
         self._merge_check = MergeCheck(flat_model)
-        self._final_weights_check = FinalWeightsCheck(flat_model)
         self._pid = os.getpid()
         self._interrupted = False
         self._deadline_s = math.inf  # At which `finish` or `drain` stops waiting.
@@ -175,14 +173,14 @@ class Session:
         if self.internals.servers is not None:
             self._backward_losses.watch(patches)
             watch_validation(patches, self._report_validation_loss)
-            EditObserver(model.parameters, model.shadow_weights.trains_model, self._on_edit).watch(patches)
             patches.callback(self._samples.stop_observing)
             if not (self.finished or self.status.splits_work):
                 self._samples.start_observing()
         self._merge_check.watch(patches)
-        self._final_weights_check.watch(patches)
         patches.after_step(self._step_counter.on_optimizer_step)
-        model.constraints.watch(patches, project, expects_session_step=optimizer is None)
+        if self.internals.servers is not None:
+            EditObserver(model, self._on_edit).watch(patches)
+        model.project = project
         if optimizer is not None:
             model.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # It may be about to take a step.
             self.register_optimizer(optimizer)
@@ -291,8 +289,8 @@ class Session:
         Call this after every optimizer step. With `overlap_steps="auto"`, it waits for the network only at the end of
         the run. After the run has finished, it undoes the step, so that the model keeps its final values.
 
-        If the loop edits weights between the optimizer's step and this call, for example to clamp them, the session
-        detects that. It then merges at the end of the optimizer's step instead, so that the edit follows each merge.
+        With a PyTorch optimizer, all of this happens at the end of the optimizer's step, so that the loop's own
+        clamping follows each merge. That step then also raises the errors, and this call reports its arguments.
 
         Args:
             loss: The loss of this step, for the server's status and its divergence guard. A tensor of any shape is
@@ -320,7 +318,7 @@ class Session:
             self._samples.report(samples)
         if loss is not None and not self._step_counter.is_step_skipped and not self.finished:
             self.report_loss(loss)
-        self._step_counter.on_session_step(may_defer=not self.closed)
+        self._step_counter.on_session_step()
 
     def sync(self) -> bool:
         """Contribute to the open round now, and block until its average is merged and the next round has opened.
@@ -427,8 +425,6 @@ class Session:
             self._restore_final_model(keep_parameters=False)
         else:
             self._call("step" if self._ranks is None else self._ranks.describe_step(), self._record_step)
-        if not self.closed:
-            self._final_weights_check.on_step_counted()
 
     def _record_step(self) -> None:
         if self.closed:
@@ -490,7 +486,7 @@ class Session:
         model_versions = self._flat_model.versions
         result = servers.advance()
         if self._flat_model.versions != model_versions:
-            self._flat_model.constraints.apply()
+            self._flat_model.apply_constraints()
         if servers.finished:
             self._samples.stop_observing()
             self.internals.on_final_model()
@@ -786,8 +782,8 @@ class Session:
             >>> session.closed
             True
         """
-        if reason is None:
-            self._check_final_model()
+        if reason is None and self._is_open and self.internals.servers is not None:
+            self._flat_model.frozen_check.finish_comparison()
         atexit.unregister(self._disconnect)
         self._patches.close()
         if not self._is_open:
@@ -800,15 +796,6 @@ class Session:
         # A later `state_dict`, which only a single rank allows, needs the flat model to merge the remaining updates.
         if self._ranks is not None or servers is None or servers.is_fully_merged:
             self._flat_model.unflatten()
-
-    def _check_final_model(self) -> None:
-        """Compare the frozen tensors, and let the last heartbeat report how the loop has masked the final model."""
-        if not self._is_open or self.internals.servers is None:
-            return
-        self._flat_model.frozen_check.finish_comparison()
-        final = self._servers.final_model()
-        if final is not None and (fingerprint := self._final_weights_check.fingerprint_mask(final[0])):
-            self._servers.stats.final_mask_fingerprint = fingerprint
 
     def _close_after(self, error: BaseException | None) -> None:
         """Close the session, and report `error` to the server as the reason unless it is None or Ctrl+C."""
@@ -842,7 +829,6 @@ class Session:
             if error is not None:
                 return
             if self.finished:
-                self._check_final_model()  # Before any edit is undone, because the script has seen and saved it.
                 self._restore_final_model(keep_parameters=self._step_counter.keeps_edits)
             elif self._can_call:
                 self._call("the end of the block", self._finish_unless_leaving)

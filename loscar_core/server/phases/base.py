@@ -107,7 +107,6 @@ class ServerState:
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
-        self.final_masks: dict[int, str] = {}  # The first worker that reported each fingerprint.
         self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []

@@ -204,6 +204,7 @@ def run_worker(
         return _exit_already_finished(options, str(error))
     with session:
         batches = _make_batches(options, task, session, saved)
+        session.internals.step_counter.counts_in_hook = False  # The pause of --step-time must precede the merge.
         trainer = Trainer(task, model, session.status.method, batches)
         if saved is not None:
             _load_optimizer(options, trainer.optimizer, saved)

@@ -334,7 +334,7 @@ class ServerGroup:
             while arrays is None:  # Retry if an update arrived between the merge and the export.
                 arrays = call_on_io_thread(partial(sync.communicator.export_state, sync.merge_pending()))
             shards.append({name: torch.from_numpy(array) for name, array in arrays.items()})
-        model.constraints.apply()
+        model.apply_constraints()
         return {
             "shards": shards,
             "local_parameters": torch.from_numpy(model.read_parameters()),
@@ -428,7 +428,7 @@ def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus) 
         return stats.make_report(status)
     # No other server may learn that the worker is done, or it could end its part of the run too early.
     report = stats.make_report(status, collect_losses=False)
-    return replace(report, done=False, batch_fingerprint=0, final_mask_fingerprint=0)
+    return replace(report, done=False, batch_fingerprint=0)
 
 
 def check_shard_configs_match(primary: RunConfig | None, other: RunConfig | None) -> None:

@@ -113,7 +113,6 @@ class TrainingStats:
         work: Measures the worker's share of the run.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
-        final_mask_fingerprint: A hash of the weights that the loop has zeroed in the final model, or 0 for none.
     """
 
     def __init__(self, clock: Callable[[], float], device: str = "") -> None:
@@ -130,7 +129,6 @@ class TrainingStats:
         self.num_edits = 0
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
         self.batch_fingerprint = 0
-        self.final_mask_fingerprint = 0
         self._get_status: Callable[[], EngineStatus] | None = None  # Set when training starts.
         self._progress_lock = threading.Lock()  # A metrics thread may read the progress too.
         self._progress: float | None = None
@@ -243,7 +241,6 @@ class TrainingStats:
             overhead_s=self.overhead_s,
             device=self.device,
             batch_fingerprint=self.batch_fingerprint,
-            final_mask_fingerprint=self.final_mask_fingerprint,
             step_offset=to_run_steps(steps, status.step_offset) - steps,
             work=self.work.make_report(),
         )

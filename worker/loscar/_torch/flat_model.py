@@ -38,7 +38,6 @@ from loscar._torch.module_wrappers import iter_wrapped_modules, unwrapped_name
 from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
 from loscar._torch.state_dict_names import StateDictNames
-from loscar._torch.weight_constraints import WeightConstraints
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, ModelChangedError
@@ -102,7 +101,7 @@ class FlatModel:
         change_detector: Detects parameters that are trained but not averaged.
         frozen_check: Detects changes of frozen tensors that are not averaged.
         shadow_weights: The optimizers' copies of the parameters.
-        constraints: The constraints that the training loop enforces on the weights.
+        project: Restores the constraints on the weights in place, if the user has given a function for that.
 
     Raises:
         ConfigError: If nothing is trainable, a dtype or a tensor subclass is unsupported, an extra buffer does not
@@ -151,7 +150,7 @@ class FlatModel:
         self._first_coordinate = 0
         self._storage_map = _move_to_storages(self.parameters)
         self.shadow_weights = ShadowWeights(self.parameters, self._storage_map.storage_offsets)
-        self.constraints = WeightConstraints(self.parameters, self.shadow_weights.trains_model)
+        self.project: Callable[[], object] | None = None
         self._views: list[FlatModel] = []
         self.change_detector = ModelChangeDetector(module, dict(named))
         self.buffers = BufferSync(buffers, self.layout.parameters)
@@ -168,6 +167,11 @@ class FlatModel:
     def versions(self) -> list[int]:
         """The flat parameter tensors' version counters. Writes by this class increase them; optimizer steps do not."""
         return [storage._version for storage in self.storages]
+
+    @torch.no_grad()
+    def apply_constraints(self) -> None:
+        if self.project is not None:
+            self.project()
 
     def unflatten(self) -> None:
         """Give each parameter its own allocation again, so that it can be freed and saved separately.
@@ -427,7 +431,7 @@ class FlatModel:
                 if not torch.equal(live, expected := chunk.to(live)):
                     changed = True
                     live.copy_(expected)
-        self.constraints.apply()
+        self.apply_constraints()
         return changed
 
     @contextmanager
@@ -441,7 +445,7 @@ class FlatModel:
         try:
             self.load_parameters(vector)
             self.load_buffers(buffers)
-            self.constraints.apply()
+            self.apply_constraints()
             self.reattach_parameters()  # A projection may have given parameters other memory.
             yield
         finally:

@@ -6,6 +6,7 @@ on purpose. This module runs in the training thread.
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from collections.abc import Callable, Sequence
@@ -17,12 +18,21 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from loscar._torch.backward_pass import is_in_backward
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
+
+log = logging.getLogger("loscar.worker")
 
 MAX_PASSES_PER_STEP = 4096
 MIN_STEPS_BETWEEN_EDITS = 32
 """More frequent edits are a part of the loop's steps, such as clamping."""
+
+PROBE_INTERVAL_STEPS, NUM_CONSTRAINED_PROBES = 13, 3
+"""A loop has a constraint if it changes sampled values in this many probes in a row. Few epochs have a prime length."""
+
+MAX_PROBED_VALUES = 1 << 16
 
 MAX_EDIT_FACTOR = 3.0
 """If each of n workers multiplies a weight by m in turn, the global model's grows by (1 + (m - 1) / n)ⁿ. That is near m
@@ -116,27 +126,27 @@ def find_enlargement(before: Tensor, after: Tensor) -> float | None:
 
 
 class EditObserver:
-    """Notices when the loop writes to parameters between two optimizer steps, unless it does so all the time.
+    """Notices when the loop writes to parameters between two optimizer steps.
 
-    Merges write to the flat tensors and leave the parameters' version counters alone, as writes through `.data` do.
+    It reports a rare edit, and warns once about constant edits, which the final average does not respect. The latter
+    need sampled values, because writes through `.data` leave the parameters' version counters alone.
 
     Args:
         on_edit: Called before an optimizer step, after an edit. Its argument has the indices of the parameters that
             were written to only once, unlike those that the loop has swapped out and restored.
     """
 
-    def __init__(
-        self,
-        parameters: Sequence[Tensor],
-        trains_model: Callable[[Optimizer], bool],
-        on_edit: Callable[[list[int]], None],
-    ) -> None:
-        self._parameters = parameters
-        self._trains_model = trains_model
+    def __init__(self, model: FlatModel, on_edit: Callable[[list[int]], None]) -> None:
+        self._model = model
+        self._parameters = model.parameters
+        self._trains_model = model.shadow_weights.trains_model
+        self._probe: tuple[list[int], Tensor] | None = None  # The versions and samples after a step.
+        self._has_changed: HostCopy | None = None  # It is read at the next probe, so that a GPU need not wait.
+        self._num_changed_probes = 0
         self._on_edit = on_edit
         self._versions: list[int] | None = None
         self._steps = 0
-        self._edited_at = [-MIN_STEPS_BETWEEN_EDITS] * len(parameters)
+        self._edited_at = [-MIN_STEPS_BETWEEN_EDITS] * len(model.parameters)
 
     def watch(self, patches: Patches) -> None:
         patches.before_step(self._before_step)
@@ -146,10 +156,34 @@ class EditObserver:
         if self._trains_model(optimizer):
             self._steps += 1
             self._versions = [parameter._version for parameter in self._parameters]
+            is_undecided = self._model.project is None and self._num_changed_probes < NUM_CONSTRAINED_PROBES
+            if is_undecided and self._steps % PROBE_INTERVAL_STEPS == 0:
+                self._probe = self._model.versions, self._sample()
+
+    def _sample(self) -> Tensor:
+        self._model.reattach_parameters()
+        storages = self._model.storages
+        samples = (storage[:: storage.numel() // MAX_PROBED_VALUES | 1] for storage in storages)
+        return torch.cat([sample.to(storages[0].device, torch.float32) for sample in samples])
+
+    def _end_probe(self) -> None:
+        probe, self._probe = self._probe, None
+        if probe is None or probe[0] != self._model.versions:  # A merge has changed the values.
+            return
+        was_changed = self._has_changed is not None and self._has_changed.values()[0] > 0
+        self._num_changed_probes = self._num_changed_probes + 1 if was_changed else 0
+        self._has_changed = copy_to_host((self._sample() - probe[1]).abs().sum().reshape(1))
+        if self._num_changed_probes == NUM_CONSTRAINED_PROBES:
+            log.warning(
+                "the training loop edits its weights after each step, and the final average may violate that "
+                "constraint. Apply it once more before saving. Masks that differ between machines, as in AdaLoRA, "
+                "also undo each other's training"
+            )
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if self._versions is None or not self._trains_model(optimizer):
             return
+        self._end_probe()
         versions = [parameter._version for parameter in self._parameters]
         if versions == self._versions:
             return
