@@ -11,8 +11,8 @@ from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, LeaveReason
 from loscar_core.server.effects import LogLine, ServerEffect
+from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
-from loscar_netem.link_spec import parse_links
 
 
 @dataclass(frozen=True, slots=True)

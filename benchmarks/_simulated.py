@@ -23,8 +23,8 @@ from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
-from loscar_netem.link_spec import LinkSpec
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,6 @@ PACKAGES = {
     "loscar": ROOT / "worker" / "loscar",
     "loscar_cli": ROOT / "deploy" / "loscar_cli",
     "loscar_lab": ROOT / "deploy" / "loscar_lab",
-    "loscar_netem": ROOT / "deploy" / "loscar_netem",
 }
 GRPC = {"grpc", "grpc_health", "grpc_reflection", "google"}
 TORCH = {"torch", "torchvision", "sklearn"}

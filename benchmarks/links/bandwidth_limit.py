@@ -20,7 +20,7 @@ from benchmarks import _bench
 from benchmarks._netns import Network
 from benchmarks.links.ssh_tunnels import PORT, WORKER, read_until
 from loscar_core.units import read_rate
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec
 
 PARAMETERS, WORKERS, WARMUP_S, MEASURED_S = 1_000_000, 3, 30.0, 30.0
 CASES = {"none": None, "third worker, 1mbit": "1mbit", "third worker, 10mbit": "10mbit", "server, 10mbit": "10mbit"}

@@ -23,7 +23,7 @@ from typing import Any
 
 from benchmarks import _bench
 from benchmarks._netns import Network
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec
 
 PARAMETERS, PORT, MAX_TIME_RATIO = 5_000_000, 50051, 1.15
 WORKER = str(Path(__file__).with_name("_noise_worker.py"))

@@ -21,9 +21,9 @@ from benchmarks import _bench
 from benchmarks.server import cpu_cost
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.plan.run_estimator import ClusterScenario, WorkerGroup, estimate_run
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
-from loscar_netem.link_spec import LinkSpec
 
 WORKERS, WIRE_DTYPE = 2, WireDtype.INT2
 STEP_SLEEP_S, TENSOR_STRIDE = 0.04, 16

@@ -45,7 +45,7 @@ from benchmarks._netns import Network
 from benchmarks.speedup import _headline_script
 from loscar.tasks.charlm import CharLm
 from loscar.tasks.download import download_missing
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec
 
 TRAIN_CHARACTERS = 600_000
 """Length of the training text. It has more blocks than a run uses, and the validation text follows it."""

@@ -51,7 +51,7 @@ from loscar.tasks.models import Gpt
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.methods import LoscarSgd
-from loscar_netem.link_spec import LinkSpec, parse_links
+from loscar_lab.netem.link_spec import LinkSpec, parse_links
 from loscar_proto.system.memory import tune_malloc_for_training
 
 SIZES = {

@@ -36,7 +36,6 @@ PACKAGES = (
     "loscar",
     "loscar_cli",
     "loscar_lab",
-    "loscar_netem",
 )
 DATA = (
     *(f"loscar_cli/monitor/dashboard/page.{kind}" for kind in ("html", "css", "js")),

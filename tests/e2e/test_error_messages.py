@@ -250,7 +250,7 @@ sys.exit(main())
 @pytest.mark.parametrize(
     ("module", "command"),
     [
-        ("loscar_cli.launch.local", "run"),
+        ("loscar_lab.demo.local", "run"),
         ("uvloop", "run"),
         ("torch", "run --task tiny_task:Tiny"),
         ("torch", "simulate --task tiny_task:Tiny"),

@@ -18,10 +18,10 @@ from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
+from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.cpu import CpuCosts
 from loscar_lab.simulator.result import SimulatedMerge, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
-from loscar_netem.link_spec import parse_links
 
 
 def _plan(workers: int = 3, link: str = "none", eval_every: int = 0, **changes: object) -> SimulationPlan:

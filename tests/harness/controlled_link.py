@@ -6,8 +6,8 @@ import time
 
 from typing_extensions import Self
 
-from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkProxy
+from loscar_lab.netem.link_spec import LinkSpec
+from loscar_lab.netem.proxy import LinkProxy
 
 
 class ControlledLink(LinkProxy):

@@ -24,9 +24,9 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.result import SimulatedMerge, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
-from loscar_netem.link_spec import parse_links
 
 HEARTBEAT_INTERVAL_S = 2.0
 """Interval between the heartbeats of a simulated worker."""

@@ -28,10 +28,10 @@ from loscar_core.methods.mixvr import MixVr, MixVrSchedule
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.simulator.worker import SimulatedSync
-from loscar_netem.link_spec import LinkSpec
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from loscar_core.protocol.config import RunConfig
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.plan.run_estimator import ClusterScenario, WorkerGroup, estimate_run
-from loscar_netem.link_spec import LinkSpec
 
 
 @pytest.mark.parametrize(("link", "num_stragglers"), [("rtt=100ms,rate=100mbit", 0), ("rtt=100ms,rate=1mbit", 1)])

@@ -163,7 +163,7 @@ COMMAND_GROUPS = {
 }
 """The commands by group and name. A command's name is also the name of its module."""
 
-LAB_COMMANDS = frozenset({"simulate", "plan", "compare", "report", "link", "loadtest", "evaluate"})
+LAB_COMMANDS = frozenset({"run", "simulate", "plan", "compare", "report", "link", "loadtest", "evaluate"})
 """The commands whose modules are in `loscar_lab.commands`."""
 
 UNIX_COMMANDS = frozenset({"launch", "server", "run", "loadtest", "link"})

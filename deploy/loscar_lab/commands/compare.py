@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from loscar_cli import options
-from loscar_cli.commands.run import prepare_run
-from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
+from loscar_lab.commands.run import prepare_run
 from loscar_lab.commands.simulate import simulation_plan
+from loscar_lab.emulated_machines import read_machines
 from loscar_lab.output import can_draw_charts
 from loscar_proto.system import require_unix
 from loscar_proto.system.atomic_files import write_json
@@ -133,10 +133,10 @@ def fastest_machine_options(fleet_args: Namespace, fleet: RunResult, output: Pat
 
 
 def _train(name: str, args: Namespace, *, simulate: bool) -> RunResult:
-    from loscar_cli.launch.local import execute_run
     from loscar_cli.run_dir.report import write_report
     from loscar_cli.run_dir.saved_model import check_final_loss
     from loscar_lab.comparison import RunResult
+    from loscar_lab.demo.local import execute_run
     from loscar_lab.simulator.simulator import execute
 
     log.info("training: %s", name)

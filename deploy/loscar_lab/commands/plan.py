@@ -42,8 +42,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def read_scenario(args: Namespace) -> ClusterScenario:
     """Describe the model, workers and links to estimate from the options. Raises ConfigError for invalid values."""
+    from loscar_lab.netem.link_spec import LinkSpec, parse_links
     from loscar_lab.plan.run_estimator import ClusterScenario, WorkerGroup, divide_server_bandwidth
-    from loscar_netem.link_spec import LinkSpec, parse_links
 
     count = options.parse_int("--workers", args.workers, 1, 1 << 16)
     step_s = options.parse_seconds("--step-time", args.step_time, positive=True)

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from loscar_cli import options
-from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
+from loscar_lab.emulated_machines import read_machines
 
 if TYPE_CHECKING:
     from loscar_lab.simulator.result import SimulationPlan

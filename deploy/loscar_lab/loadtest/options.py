@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from loscar_cli.options import parse_int
 from loscar_core.options import option
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec
 
 MAX_WORKERS = 1024
 

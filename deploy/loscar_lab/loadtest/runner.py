@@ -26,7 +26,7 @@ from loscar_core.server.status import RunStatus
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity

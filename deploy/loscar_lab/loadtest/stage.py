@@ -12,7 +12,7 @@ import numpy as np
 from loscar_core.server.status import RunStatus
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.synthetic_worker import RoundSample, SyntheticWorker
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_proto.system.processes import ProcessUsage
 
 PERCENTILES = (50, 95, 99)

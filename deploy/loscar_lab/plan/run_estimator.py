@@ -25,11 +25,11 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.autotune import HYSTERESIS_FACTOR, MAX_INT1_TRANSFER_STEPS, MIN_ROUND_INTERVAL_S
 from loscar_core.server.config import ServerLimits
+from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan, SimulationResult
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.speedup import expected_speedup
-from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
 
 
 class Traffic(NamedTuple):

@@ -17,9 +17,9 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.status import RunStatus
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.evaluator import Evaluator
-from loscar_netem.link_spec import LinkSpec
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from loscar._runner.trainer import Trainer
+from loscar_lab.netem.link_model import OneWayLinkModel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.worker import SimulatedSync
-from loscar_netem.link_model import OneWayLinkModel
 
 
 @dataclass(eq=False)

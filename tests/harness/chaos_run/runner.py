@@ -25,7 +25,7 @@ from loscar_cli.launch.processes import ChildProcess, ChildProcesses
 from loscar_cli.options import to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
-from loscar_netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 

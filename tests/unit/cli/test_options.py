@@ -11,7 +11,6 @@ import tomli_w
 
 from loscar._runner.config import WorkerOptions
 from loscar_cli import options
-from loscar_cli.commands.run import read_run_plan
 from loscar_cli.main import build_parser, main
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.compression.dtypes import WireDtype
@@ -22,6 +21,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
+from loscar_lab.commands.run import read_run_plan
 from loscar_server.config import ServerOptions
 
 CHANGED: dict[type, dict[str, Any]] = {

@@ -29,6 +29,7 @@ from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.config import ServerLimits
 from loscar_lab.commands.plan import read_scenario
+from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.plan import run_estimator
 from loscar_lab.plan.estimate_output import round_timeout_s
 from loscar_lab.plan.run_estimator import (
@@ -45,7 +46,6 @@ from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_lab.speedup import expected_speedup
-from loscar_netem.link_spec import LinkSpec
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
 
 MODEL = ["plan", "--params", "124e6", "--step-time", "350ms", "--link", "4g", "--workers", "8"]

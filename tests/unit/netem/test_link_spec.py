@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from loscar_core.errors import ConfigError
-from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec, parse_links
+from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec, parse_links
 
 DISTRIBUTIONS = ["uniform", "normal", "exponential", "pareto"]
 durations = st.floats(0, 60, allow_nan=False) | st.integers(0, 60_000).map(lambda ms: ms / 1000)

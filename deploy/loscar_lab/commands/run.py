@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from loscar_cli import options
-from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.strict_json import print_json
+from loscar_lab.emulated_machines import read_machines
 
 if TYPE_CHECKING:
-    from loscar_cli.launch.local import LocalRunConfig
+    from loscar_lab.demo.local import LocalRunConfig
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -30,8 +30,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     with exit_on_interrupt():
         require_torch()
-        from loscar_cli.launch.local import execute_run
         from loscar_cli.run_dir.saved_model import check_final_loss
+        from loscar_lab.demo.local import execute_run
 
     summary = execute_run(prepare_run(args))
     if args.json:
@@ -69,9 +69,9 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
         ConfigError: If a value is invalid.
     """
     from loscar._runner.config import WorkerOptions
-    from loscar_cli.launch.local import LocalRunConfig
     from loscar_core.protocol.config import RunConfig
-    from loscar_netem.link_spec import LinkSpec
+    from loscar_lab.demo.local import LocalRunConfig
+    from loscar_lab.netem.link_spec import LinkSpec
 
     machines = read_machines(args)
     config = options.read_run_config(machines.server_args)

@@ -32,8 +32,8 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
-from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkProxyGroup
+from loscar_lab.netem.link_spec import LinkSpec
+from loscar_lab.netem.proxy import LinkProxyGroup
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
@@ -210,7 +210,7 @@ class LocalRun:
                 **({} if worker.data_dir is None else {"data_dir": str(worker.data_dir)}),
             }
             log = self._run_dir.log("evaluator")
-            self._evaluator = await self._children.start("loscar_cli.launch.evaluator", settings, log)
+            self._evaluator = await self._children.start("loscar_lab.demo.evaluator", settings, log)
 
     # --- Monitoring ---
 

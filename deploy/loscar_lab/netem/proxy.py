@@ -27,8 +27,8 @@ from functools import partial
 from itertools import groupby
 
 from loscar_core.errors import ConfigError
-from loscar_netem.link_model import OneWayLinkModel
-from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
+from loscar_lab.netem.link_model import OneWayLinkModel
+from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_proto.rpc.address import format_address, make_listen_error
 
 _PACKET_BYTES = 1448

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from loscar_cli.launch.local import LocalRun
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConnectError, DataMissingError, DivergedError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
+from loscar_lab.demo.local import LocalRun
 
 
 def make_child(name: str) -> SimpleNamespace:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from loscar_cli.options import parse_int, parse_slowdowns, split_per_worker, to_flag
 
 if TYPE_CHECKING:
-    from loscar_netem.link_spec import LinkSpec
+    from loscar_lab.netem.link_spec import LinkSpec
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ def read_machines(args: Namespace) -> EmulatedMachines:
     Raises:
         ConfigError: If a value is invalid, or a list does not match the number of workers.
     """
-    from loscar_netem.link_spec import parse_links
+    from loscar_lab.netem.link_spec import parse_links
 
     if args.rounds is None and args.duration is None and args.max_steps is None:
         args.duration = "30s"

@@ -9,9 +9,9 @@ import pytest
 
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
-from loscar_cli.launch import evaluator
 from loscar_core.protocol.term_history import Position
 from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_lab.demo import evaluator
 from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 
 

@@ -7,7 +7,7 @@ import random
 from collections.abc import Sequence
 
 from loscar_core.data.ranges import merge_ranges
-from loscar_netem.link_spec import OneWayLinkSpec
+from loscar_lab.netem.link_spec import OneWayLinkSpec
 
 Window = tuple[float, float]
 

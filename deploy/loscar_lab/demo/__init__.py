@@ -1,0 +1,1 @@
+"""The supervisor of `loscar run`, which trains a built-in task on emulated machines."""
