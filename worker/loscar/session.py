@@ -182,7 +182,7 @@ class Session:
             EditObserver(model, self._on_edit).watch(patches)
         model.project = project
         if optimizer is not None:
-            model.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # It may be about to take a step.
+            model.shadow_weights.match_memory_order(unwrap_optimizer(optimizer))  # It may be about to take a step.
             self.register_optimizer(optimizer)
 
     def _call(self, description: str, function: Callable[[], T]) -> T:

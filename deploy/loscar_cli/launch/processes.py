@@ -30,6 +30,14 @@ from loscar_proto.system.processes import terminate_self
 
 TERMINATE_TIMEOUT_S = 10.0
 
+RUN_MODULE = """
+import sys
+sys.path = [entry for entry in sys.path if entry]
+import runpy
+runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+"""
+"""Acts as `python -m`, but the user's files in the working directory cannot hide a library. `-P` needs Python 3.11."""
+
 
 @dataclass
 class ChildProcess:
@@ -107,7 +115,7 @@ class ChildProcesses:
         with log.open("ab") as file:
             log_start = file.tell()
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", *program.split(), "--exit-with-parent", "--config", str(config)),
+                *(sys.executable, "-c", RUN_MODULE, *program.split(), "--exit-with-parent", "--config", str(config)),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE if read_stdout else file,
                 stderr=file,

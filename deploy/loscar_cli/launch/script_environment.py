@@ -17,9 +17,11 @@ from typing import Any
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
+import psutil
+
 from loscar._attach import startup
 from loscar_core.errors import ConfigError
-from loscar_proto.system.processes import has_loaded_library, list_open_files, list_process_tree
+from loscar_proto.system.processes import list_process_tree
 
 log = logging.getLogger("loscar")
 
@@ -104,7 +106,8 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
 
 def _has_torch_without_hook(pid: int) -> bool:
     try:
-        has_torch = has_loaded_library(pid, "libtorch_python")
-        return has_torch and not any(path.endswith(HOOK_PATH_SUFFIX) for path in list_open_files(pid))
-    except OSError:
+        process = psutil.Process(pid)
+        has_torch = any("libtorch_python" in mapping.path for mapping in process.memory_maps())
+        return has_torch and not any(file.path.endswith(HOOK_PATH_SUFFIX) for file in process.open_files())
+    except (psutil.Error, OSError, AttributeError):  # macOS does not list a process's libraries.
         return False

@@ -9,6 +9,8 @@ import socket
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
+
 from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.address import format_address, is_loopback, is_private, local_host, parse_address
@@ -16,6 +18,10 @@ from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.iroh_address import read_relay_url
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.config import ServerOptions
+
+MAX_OWN_ADDRESSES = 4
+_BRIDGES = "docker", "br-", "veth", "virbr", "vmnet", "vboxnet", "cni", "podman", "lxc", "lxd"
+"""Prefixes of the interfaces that lead only to this machine's containers and virtual machines."""
 
 _REMOTE_ADDRESSES = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
 """Addresses reserved for documentation (RFC 5737, RFC 3849). The route to them is the default route."""
@@ -86,16 +92,26 @@ def advertised_addresses(listening: str, advertised: str | None) -> str:
     Args:
         listening: Address that the server listens on, as HOST:PORT.
         advertised: Value of `--advertise`, as HOST[:PORT][,…]. None selects the listening address, with a wildcard
-            host replaced by this machine's outbound address.
+            host replaced by this machine's outbound address, which may be a VPN's, and its addresses in local networks.
     """
     host, port = parse_address(listening, "--listen")
     if advertised is None:
-        return format_address(_outbound_address() if host in ("0.0.0.0", "::") else host, port)
+        hosts = [_outbound_address(), *_lan_addresses()] if host in ("0.0.0.0", "::") else [host]
+        return ",".join(format_address(host, port) for host in list(dict.fromkeys(hosts))[:MAX_OWN_ADDRESSES])
     hosts = [text.strip() for text in advertised.split(",")]
     addresses = [text if ":" in text.rpartition("]")[2] else f"{text}:{port}" for text in hosts]
     for address in addresses:
         parse_address(address, "--advertise")
     return ",".join(addresses)
+
+
+def _lan_addresses() -> list[str]:
+    active = {name for name, link in psutil.net_if_stats().items() if link.isup and not name.startswith(_BRIDGES)}
+    addresses = (
+        entry for name, entries in sorted(psutil.net_if_addrs().items()) if name in active for entry in entries
+    )
+    hosts = (entry.address for entry in addresses if entry.family == socket.AF_INET)
+    return [host for host in hosts if is_private(host) and not is_loopback(host)]
 
 
 def _outbound_address() -> str:

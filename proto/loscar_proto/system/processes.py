@@ -120,13 +120,3 @@ def list_process_tree(root: int) -> list[int]:
     with suppress(psutil.Error):
         return [root, *(child.pid for child in psutil.Process(root).children(recursive=True))]
     return []
-
-
-def has_loaded_library(pid: int, name: str) -> bool:
-    """Return whether a process maps a file whose path contains `name`. Raises `OSError` except on Linux."""
-    return name.encode() in Path(f"/proc/{pid}/maps").read_bytes()
-
-
-def list_open_files(pid: int) -> list[str]:
-    """Return the paths of the files that a process has open. Raises `OSError` except on Linux."""
-    return [os.path.realpath(file) for file in Path(f"/proc/{pid}/fd").iterdir()]

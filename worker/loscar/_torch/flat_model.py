@@ -69,17 +69,35 @@ class StorageMap:
         storages: The flat tensors.
         storage_offsets: For each parameter, the index of its storage and its offset in that storage.
         pointers: Each parameter's address and number of elements.
+        strides: Each parameter's strides, which are contiguous or those of `channels_last`.
         span_starts: The first coordinate of each span, followed by the total number of coordinates.
         span_storage: The index of each span's storage.
         span_shift: For each span, the number to add to a coordinate to get its index in the storage.
+        span_kernels: For each span, the input channels and kernel elements of a `channels_last` weight, or else ones.
     """
 
     storages: tuple[Tensor, ...]
     storage_offsets: tuple[tuple[int, int], ...]
     pointers: tuple[tuple[int, int], ...]
+    strides: tuple[tuple[int, ...], ...]
     span_starts: NDArray[np.int64]
     span_storage: NDArray[np.int64]
     span_shift: NDArray[np.int64]
+    span_kernels: NDArray[np.int64]
+
+    def locate(self, coordinates: Indices, span: Indices | int) -> Indices:
+        """Return the indices of coordinates in their storage. Coordinates are in row-major order on all workers."""
+        indices: Indices = coordinates + self.span_shift[span]
+        if self.span_kernels.max() > 1:
+            channels, elements = self.span_kernels[span].T
+            offsets = (coordinates - self.span_starts[span]) % (channels * elements)
+            indices += offsets % elements * channels + offsets // elements - offsets
+        return indices
+
+    def view(self, index: int, shape: Sequence[int]) -> Tensor:
+        """Return the memory of parameter number `index`."""
+        storage, start = self.storage_offsets[index]
+        return _independent_view(self.storages[storage], start, torch.Size(shape), self.strides[index])
 
 
 class FlatModel:
@@ -206,13 +224,12 @@ class FlatModel:
         """
         for index, (p, (pointer, size)) in enumerate(zip(self.parameters, self._storage_map.pointers, strict=True)):
             if (p.data_ptr() != pointer or p.numel() != size) and size:
-                storage_index, start = self._storage_map.storage_offsets[index]
-                storage = self.storages[storage_index]
+                storage = self.storages[self._storage_map.storage_offsets[index][0]]
                 if (p.numel(), p.dtype, p.device) != (size, storage.dtype, storage.device):
                     raise ModelChangedError(
                         f"parameter {self._names[index]} was moved or cast after joining, so the run cannot average it"
                     )
-                p.data = _independent_view(storage, start, p.shape).copy_(p.data)
+                p.data = self._storage_map.view(index, p.shape).copy_(p.data)
 
     def reclaim_parameters(self) -> None:
         """Undo casts and moves of the parameters, and accept any structure, because the module's owner is done with it.
@@ -221,12 +238,10 @@ class FlatModel:
         """
         self.change_detector.disable()
         self.frozen_check.disable()  # The owner may have merged an adapter to export it.
-        for p, spec, (storage_index, start) in zip(
-            self.parameters, self.layout.parameters, self._storage_map.storage_offsets, strict=True
-        ):
-            storage = self.storages[storage_index]
-            if (p.shape, p.dtype, p.device) != (spec.shape, storage.dtype, storage.device):
-                p.data = _independent_view(storage, start, torch.Size(spec.shape))
+        for index, (p, spec) in enumerate(zip(self.parameters, self.layout.parameters, strict=True)):
+            view = self._storage_map.view(index, spec.shape)
+            if (p.shape, p.dtype, p.device) != (view.shape, view.dtype, view.device):
+                p.data = view
 
     # --- selections -----------------------------------------------------------------------------------------
 
@@ -240,7 +255,7 @@ class FlatModel:
                 coordinates = range(offset + coordinates.start, offset + coordinates.stop)
             else:
                 coordinates = offset + coordinates
-        if len(self._storage_map.span_storage) == 1:  # One storage holds all parameters in order, without padding.
+        if len(self._storage_map.span_storage) == self._storage_map.span_kernels.max() == 1:  # Nothing is reordered.
             if isinstance(coordinates, range):
                 return PreparedSelection(len(coordinates), (Segment(0, slice(coordinates.start, coordinates.stop)),))
             return PreparedSelection(coordinates.size, (Segment(0, torch.from_numpy(coordinates)),))
@@ -248,7 +263,7 @@ class FlatModel:
             return self._select_range(coordinates)
         span_index = np.searchsorted(self._storage_map.span_starts, coordinates, side="right") - 1
         storage_of = self._storage_map.span_storage[span_index]
-        local = coordinates + self._storage_map.span_shift[span_index]
+        local = self._storage_map.locate(coordinates, span_index)
         segments = []
         for storage_index in range(len(self.storages)):
             positions = np.flatnonzero(storage_of == storage_index)
@@ -270,7 +285,10 @@ class FlatModel:
             if start < stop:
                 shift = int(spans.span_shift[span])
                 positions = slice(start - coordinates.start, stop - coordinates.start)
-                segments.append(Segment(int(spans.span_storage[span]), slice(start + shift, stop + shift), positions))
+                indices: Tensor | slice = slice(start + shift, stop + shift)
+                if spans.span_kernels[span, 0] > 1:
+                    indices = torch.from_numpy(spans.locate(np.arange(start, stop), span))
+                segments.append(Segment(int(spans.span_storage[span]), indices, positions))
         return PreparedSelection(len(coordinates), tuple(segments))
 
     def gather(self, selection: PreparedSelection, pool: ArrayPool | None = None) -> HostCopy:
@@ -478,6 +496,8 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
     Raises:
         RuntimeError: If the tensors cannot be allocated. The parameters then keep their values.
     """
+    kernels = [(p.shape[1], p.shape[2:].numel()) if _is_channels_last(p) else (1, 1) for p in parameters]
+    strides = tuple((p if _is_channels_last(p) else torch.empty(p.shape, device="meta")).stride() for p in parameters)
     keys: dict[tuple[torch.device, torch.dtype, int | None], int] = {}
     sizes: list[int] = []
     offsets: list[tuple[int, int]] = []
@@ -505,9 +525,9 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
                 p.data = values.to(p.device)
             raise
         freed = 0
-        for p, (storage, start) in zip(parameters, offsets, strict=True):
+        for p, (storage, start), stride in zip(parameters, offsets, strides, strict=True):
             values = host_copies.pop(p, p.data)
-            p.data = _independent_view(storages[storage], start, values.shape).copy_(values)
+            p.data = _independent_view(storages[storage], start, values.shape, stride).copy_(values)
             freed += values.nbytes
             del values
             # Otherwise the C library may hold on to the memory of an entire model.
@@ -516,28 +536,36 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
                 freed = 0
     starts = [0, *accumulate(p.numel() for p in parameters)]
     shifts = [(storage, start - first) for (storage, start), first in zip(offsets, starts, strict=False)]
-    # A new span starts at each padding gap and at each change of storage.
-    span_heads = [i for i, shift in enumerate(shifts) if i == 0 or shift != shifts[i - 1]]
+    # A new span starts at each padding gap, and at each change of storage or memory order.
+    span_heads = [
+        i for i, shift in enumerate(shifts) if i == 0 or (shift, kernels[i]) != (shifts[i - 1], kernels[i - 1])
+    ]
     return StorageMap(
         storages,
         tuple(offsets),
         tuple((p.data_ptr(), p.numel()) for p in parameters),
+        strides,
         np.array([*(starts[i] for i in span_heads), starts[-1]], np.int64),
         np.array([shifts[i][0] for i in span_heads], np.int64),
         np.array([shifts[i][1] for i in span_heads], np.int64),
+        np.array([kernels[i] for i in span_heads], np.int64),
     )
 
 
-def _independent_view(storage: Tensor, start: int, shape: torch.Size) -> Tensor:
+def _is_channels_last(parameter: Tensor) -> bool:
+    return not parameter.is_contiguous() and parameter.dim() > 3 and parameter.movedim(1, -1).is_contiguous()
+
+
+def _independent_view(storage: Tensor, start: int, shape: torch.Size, strides: Sequence[int]) -> Tensor:
     """Return a view of `storage` at `start` that appears to have a PyTorch storage of its own.
 
     Several libraries treat parameters that share a storage as tied weights, and save only one of them.
     """
     if storage.device.type not in FLAT_STORAGE_DEVICE_TYPES:
-        return storage.view(shape)
+        return storage.as_strided(shape, strides)
     first, last = (index * storage.itemsize for index in (start, start + shape.numel()))
     view = torch.empty(0, device=storage.device, dtype=storage.dtype)
-    return view.set_(storage.untyped_storage()[first:last]).view(shape)
+    return view.set_(storage.untyped_storage()[first:last]).as_strided(shape, strides)
 
 
 def _require_complete_model(module: nn.Module) -> None:

@@ -168,4 +168,5 @@ class MergeCheck:
         return self._model.parameters[self._index].numel() // MAX_SAMPLED_VALUES | 1
 
     def _read(self) -> Tensor:
-        return self._model.parameters[self._index].detach().reshape(-1)[:: self._stride].to(torch.float32, copy=True)
+        parameter = self._model.parameters[self._index].detach()
+        return parameter.as_strided((parameter.numel(),), (1,))[:: self._stride].to(torch.float32, copy=True)

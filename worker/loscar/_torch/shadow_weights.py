@@ -13,7 +13,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
@@ -80,7 +80,7 @@ class ShadowWeights:
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if self._is_new(optimizer):
-            self.make_state_contiguous(optimizer)
+            self.match_memory_order(optimizer)
 
     def _is_new(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer` trains this model and is not tracked yet.
@@ -94,18 +94,16 @@ class ShadowWeights:
         self._unrelated[optimizer] = threading.get_ident()
         return False
 
-    def make_state_contiguous(self, optimizer: Optimizer) -> None:
-        """Make gradients and optimizer states from before joining contiguous, as the parameters now are.
+    def match_memory_order(self, optimizer: Optimizer) -> None:
+        """Give gradients and optimizer states the memory order of their parameters, which joining may have changed.
 
-        In a `channels_last` model their memory order would differ, and a fused step would mix up the elements.
+        Otherwise a fused step would mix up the elements.
         """
         for p in self._parameters:
-            if p.grad is not None and p.grad.layout is torch.strided:
-                p.grad = p.grad.contiguous()
-            state = optimizer.state.get(p, {})
-            for name, tensor in state.items():
-                if isinstance(tensor, Tensor) and tensor.shape == p.shape and tensor.layout is torch.strided:
-                    state[name] = tensor.contiguous()
+            for tensor in (p.grad, *optimizer.state.get(p, {}).values()):
+                is_dense = type(tensor) is Tensor and tensor.layout is torch.strided
+                if is_dense and tensor.shape == p.shape and tensor.stride() != p.stride():
+                    tensor.data = tensor.new_empty_strided(p.shape, p.stride()).copy_(tensor)
 
     def _after_step(self, optimizer: Optimizer) -> None:
         """Track a new optimizer of the model. Raises ConfigError if the optimizer cannot work with merges."""
@@ -175,7 +173,7 @@ class ShadowWeights:
             inner_path = path if is_parameter else (*path, key)
             if isinstance(value, dict | list):
                 yield from self._iter_state(value, inner_path, index)
-            elif isinstance(value, Tensor) and index is not None:
+            elif type(value) in (Tensor, nn.Parameter) and index is not None:  # Quantized states cannot be subtracted.
                 yield inner_path, _StateEntry(index, container, key)
 
     def _squared_distance(self, entries: Sequence[_StateEntry]) -> Tensor:
@@ -196,7 +194,9 @@ class ShadowWeights:
             shadow: Tensor = entry.container[entry.key]
             if key not in self._flat:
                 self._flat[key] = tuple(torch.zeros_like(tensor, dtype=shadow.dtype) for tensor in storages)
-            view = self._flat[key][storage][start : start + shadow.numel()].view(shadow.shape)
+            view = self._flat[key][storage].as_strided(
+                shadow.shape, self._parameters[entry.parameter_index].stride(), start
+            )
             if shadow.data_ptr() != view.data_ptr():
                 entry.container[entry.key] = view.copy_(shadow.detach())
 
