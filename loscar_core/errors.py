@@ -242,6 +242,10 @@ class RejectedError(LoscarError):
     hint = "try again later; if the server is full, raise its --max-workers"
 
 
+class LeadPendingError(RejectedError):
+    """The worker that defines a new run has not joined it yet. The other workers keep trying."""
+
+
 class SupersededError(LoscarError):
     """A newer process resumed from this worker's checkpoint and has replaced this one in the run."""
 
@@ -310,6 +314,14 @@ class ResourceError(LoscarError):
     summary = "an operating system call failed"
     exit_code = 21
     hint = "check the free space, the permissions and the limits (ulimit -a) of this machine"
+
+
+class IncompleteRunError(LoscarError):
+    """More than 2% of a script's micro-batches are missing from the final model."""
+
+    summary = "the final model lacks a part of the script's training"
+    exit_code = 23
+    hint = "the model is saved, but may be worse than the script's alone; the run's warnings name the workers concerned"
 
 
 class LimitMissedError(LoscarError):

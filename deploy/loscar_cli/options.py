@@ -346,6 +346,11 @@ def check_training_command(command: Sequence[str]) -> None:
         )
 
 
+def add_extra_buffers_option(parser: ArgumentParser) -> None:
+    text = "further untrained tensors of COMMAND's model to average, the same on all machines"
+    parser.add_argument("--extra-buffers", metavar="NAME[,…]", type=lambda names: names.split(","), help=text)
+
+
 def add_workers_option(parser: ArgumentParser) -> None:
     parser.add_argument("--workers", metavar="N", help="start COMMAND this many times (default: once for each GPU)")
 

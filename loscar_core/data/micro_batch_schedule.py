@@ -18,11 +18,14 @@ from typing import NamedTuple
 
 from loscar_core.data.micro_batches import (
     MAX_HELD_MICRO_BATCHES,
+    MAX_REPORTED_SETTINGS,
+    MAX_REPORTED_STEPS,
     MAX_TICK,
     TICKS_PER_STEP,
     MicroBatchAssignment,
     MicroBatchLedger,
     MicroBatchReport,
+    ScriptSetting,
     StepFingerprint,
     TickRange,
     first_tick,
@@ -63,6 +66,9 @@ class ScheduledWorker:
         is_excluded: Whether its link is so slow that it gets only the ticks that no other worker can take.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
+        are_settings_checked: Whether the settings have been compared with the run's.
+        num_trained: Number of micro-batches that the worker has reported as trained.
+        num_unsent: Estimated number of those that no round has collected yet.
     """
 
     name: str
@@ -75,6 +81,20 @@ class ScheduledWorker:
     is_excluded: bool = False
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
     settings: dict[str, str] = field(default_factory=dict)
+    are_settings_checked: bool = False
+    num_trained: int = 0
+    num_unsent: int = 0
+
+    def record_script(self, report: MicroBatchReport) -> None:
+        self.settings = self.settings or {setting.name: setting.value for setting in report.settings}
+        self.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
+        for step in list(self.steps)[:-MAX_COMPARED_STEPS]:
+            del self.steps[step]
+
+    def describe_script(self) -> MicroBatchReport:
+        settings = tuple(ScriptSetting(*item) for item in self.settings.items())[:MAX_REPORTED_SETTINGS]
+        steps = tuple(self.steps.values())[-MAX_REPORTED_STEPS:]
+        return MicroBatchReport(self.report.per_step, self.report.total_steps, steps=steps, settings=settings)
 
     @property
     def cells_per_step(self) -> int:
@@ -120,10 +140,13 @@ class MicroBatchScheduler:
         heartbeat_s: Seconds between a worker's regular reports. A disconnected worker keeps its ticks for that long,
             and a worker that has been silent for twice as long receives no further ticks.
         ledger: The ledger from a checkpoint, if the run is resumed.
+        script: The description of the script from that checkpoint.
+        lead_name: The worker that leads the run whenever it trains.
 
     Attributes:
         workers: The workers by incarnation, in the order of their first reports.
-        loop_end: The furthest tick at which a script's loop has ended, or 0.
+        reference: The loop with which the others are compared. Its worker may have left.
+        loop_end: The tick at which the lead's loop has ended, else that of a loop which it has not passed, or 0.
 
     Example:
         >>> scheduler = MicroBatchScheduler(heartbeat_s=2.0)
@@ -132,7 +155,18 @@ class MicroBatchScheduler:
         [(0.0, 0.75)]
     """
 
-    def __init__(self, heartbeat_s: float, ledger: MicroBatchLedger = MicroBatchLedger()) -> None:
+    def __init__(
+        self,
+        heartbeat_s: float,
+        ledger: MicroBatchLedger = MicroBatchLedger(),
+        script: MicroBatchReport | None = None,
+        lead_name: str | None = None,
+    ) -> None:
+        self.reference: ScheduledWorker | None = None
+        if script is not None:
+            self.reference = ScheduledWorker("", script, 0.0, 0.0, disconnected_s=0.0)
+            self.reference.record_script(script)
+        self._lead_name = lead_name
         self.ledger = ledger
         self.workers: dict[bytes, ScheduledWorker] = {}
         self._heartbeat_s = heartbeat_s
@@ -144,6 +178,19 @@ class MicroBatchScheduler:
         self._reserved: list[TickRange] = []
         self._reserved_until_s = 0.0
         self._recent: deque[tuple[bytes, int]] = deque(maxlen=SHARE_WINDOW)  # The worker and size of each assignment.
+
+    @property
+    def lead(self) -> ScheduledWorker:
+        """The worker whose loop ends the run: of those that train, the named one, or else the oldest."""
+        return max(
+            self.workers.values(),
+            key=lambda w: (w.disconnected_s is None, w.has_trained, w.name == self._lead_name),
+        )
+
+    def drop(self, num_micro_batches: float) -> None:
+        """Record that the updates of trained micro-batches did not reach the model."""
+        num_dropped = min(self.ledger.num_trained, self.ledger.num_dropped + round(num_micro_batches))
+        self.ledger = replace(self.ledger, num_dropped=num_dropped)
 
     @property
     def total_steps(self) -> int:
@@ -159,10 +206,14 @@ class MicroBatchScheduler:
     def counts(self) -> MicroBatchCounts:
         """The account up to the last trained micro-batch, or up to the end of the loop if a script has reached it."""
         ledger = self.ledger
-        untrained_ticks = max(self.loop_end, ledger.end) - total_length(ledger.done) + ledger.lost_ticks
+        untrained_ticks = (
+            total_length(subtract_ranges([(0, self.loop_end or ledger.end)], ledger.done)) + ledger.lost_ticks
+        )
         per_step = 1 if self._last_report is None else self._last_report.per_step
         never_trained = max(round(untrained_ticks * per_step / TICKS_PER_STEP), min(untrained_ticks, 1))
-        return MicroBatchCounts(ledger.num_trained, ledger.num_repeated, never_trained)
+        return MicroBatchCounts(
+            max(0, ledger.num_trained - ledger.num_dropped), ledger.num_repeated, never_trained + ledger.num_dropped
+        )
 
     @property
     def cells_per_step(self) -> int:
@@ -195,6 +246,7 @@ class MicroBatchScheduler:
         if worker is None:
             worker = self.workers[incarnation] = ScheduledWorker(name, replace(report, trained=()), now, now)
             self._adopt_counts(report.ledger, now)
+        worker.num_trained += len(set(report.trained) - set(worker.report.trained))
         self._count(report, already_counted=set(worker.report.trained))
         if report.position != worker.report.position:
             worker.advanced_s = now
@@ -202,10 +254,7 @@ class MicroBatchScheduler:
         worker.reported_s = now
         worker.disconnected_s = None
         worker.has_trained |= bool(report.trained)
-        worker.settings = worker.settings or {setting.name: setting.value for setting in report.settings}
-        worker.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
-        for step in list(worker.steps)[:-MAX_COMPARED_STEPS]:
-            del worker.steps[step]
+        worker.record_script(report)
         if is_returning:
             self._adopt_assignments(worker, now)
         # The loop may have passed ticks before their assignment arrived.
@@ -213,7 +262,11 @@ class MicroBatchScheduler:
         worker.held = subtract_ranges(worker.held, passed)
         if not report.lookahead_s:
             worker.held = []
+        if report.has_ended:
             self.loop_end = max(self.loop_end, report.position)
+        lead = self.lead.report
+        if lead.has_ended or lead.position > self.loop_end:
+            self.loop_end = lead.position if lead.has_ended else 0
         for other in self.workers.values():
             other.held = subtract_ranges(other.held, self.ledger.done)
         positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)
@@ -240,9 +293,9 @@ class MicroBatchScheduler:
         gaps = [(before[1], after[0]) for before, after in pairwise(done)]
         num_old = sum(stop <= ledger.position for _, stop in gaps)
         forgotten = gaps[: max(0, num_old - MAX_OLD_GAPS, len(done) - MAX_REPORTED_RANGES // 2)]
-        self.ledger = MicroBatchLedger(
+        self.ledger = replace(
+            ledger,
             done=tuple(merge_ranges(done + forgotten)),
-            position=ledger.position,
             num_trained=min(MAX_TICK, ledger.num_trained + num_new),
             num_repeated=min(MAX_TICK, ledger.num_repeated + len(trained) - num_new),
             lost_ticks=min(MAX_TICK, ledger.lost_ticks + total_length(forgotten)),
@@ -266,7 +319,10 @@ class MicroBatchScheduler:
         self._frontier = max(self._frontier, frontier)
         largest_share = max(self.shares().values(), default=1.0)
         held = tuple(worker.held[:MAX_REPORTED_RANGES])
-        return MicroBatchAssignment(frontier, held, self.ledger, self.cells_per_step, largest_share)
+        assignment = MicroBatchAssignment(frontier, held, self.ledger, self.cells_per_step, largest_share)
+        if (lead := self.lead) is worker:
+            return assignment
+        return replace(assignment, lead_position=lead.report.position, has_lead_ended=lead.report.has_ended)
 
     def _assign_free_ticks(self, requester: ScheduledWorker, now: float) -> int:
         """Assign the ticks that a loop reaches within the requester's lookahead, and return its next free tick."""
@@ -310,6 +366,12 @@ class MicroBatchScheduler:
         worker = self.workers.get(incarnation)
         if worker is not None:
             worker.disconnected_s = now if may_return else now - self._heartbeat_s
+            if not may_return:
+                self.drop_unsent(worker)
+
+    def drop_unsent(self, worker: ScheduledWorker) -> None:
+        self.drop(worker.num_unsent)
+        worker.num_unsent = 0
 
     def release_departed(self, now: float) -> list[tuple[str, int]]:
         """Free the ticks of workers that have not returned, and return their names and numbers of micro-batches."""
@@ -321,7 +383,7 @@ class MicroBatchScheduler:
                 released.append((worker.name, math.ceil(worker.count_micro_batches(total_length(worker.held)) - 0.01)))
                 worker.held = []
             if now - worker.disconnected_s > FORGET_WORKER_AFTER_S:
-                del self.workers[incarnation]
+                self.drop_unsent(self.workers.pop(incarnation))
         return released
 
     def has_work_left(self, worker: ScheduledWorker) -> bool:

@@ -16,7 +16,7 @@ from itertools import islice, takewhile
 from math import isfinite
 
 from loscar_core.data.ranges import merge_ranges, subtract_ranges, total_length
-from loscar_core.errors import MalformedMessageError
+from loscar_core.errors import ConfigError, MalformedMessageError
 
 TickRange = tuple[int, int]
 """A half-open range [start, stop) of ticks."""
@@ -35,6 +35,15 @@ STRIDE_WINDOW = 16
 """Number of recent and of upcoming assignments from which a worker estimates its share of the work."""
 
 
+def behind_run_error(action: str) -> ConfigError:
+    """Return the error for a script that has acted on the evaluations of steps that it has skipped."""
+    return ConfigError(
+        f"the script {action} while it skipped forward to the run, where each evaluation sees the same model. Put "
+        "`if loscar.is_catching_up(): continue` before its evaluation, and repeat the command with --run-name and "
+        "this run's name"
+    )
+
+
 def first_tick(step: int, index: int, per_step: int) -> int:
     """Return the tick at which micro-batch `index` of a step begins, if the step has `per_step` micro-batches."""
     return step * TICKS_PER_STEP + index * TICKS_PER_STEP // per_step
@@ -50,6 +59,7 @@ class MicroBatchLedger:
         num_trained: Number of different micro-batches that have been trained.
         num_repeated: Number of times that a micro-batch was trained once more.
         lost_ticks: Number of ticks that were never trained, and were added to `done` to keep it short.
+        num_dropped: Number of trained micro-batches whose updates did not reach the model.
     """
 
     done: tuple[TickRange, ...] = ()
@@ -57,9 +67,10 @@ class MicroBatchLedger:
     num_trained: int = 0
     num_repeated: int = 0
     lost_ticks: int = 0
+    num_dropped: int = 0
 
     def __post_init__(self) -> None:
-        if max(self.position, self.num_trained, self.num_repeated, self.lost_ticks) > MAX_TICK:
+        if max(self.position, self.num_trained, self.num_repeated, self.lost_ticks, self.num_dropped) > MAX_TICK:
             raise MalformedMessageError("the counts of a micro-batch ledger are out of range")
 
     @property
@@ -75,6 +86,7 @@ class MicroBatchLedger:
             num_trained=max(self.num_trained, other.num_trained),
             num_repeated=max(self.num_repeated, other.num_repeated),
             lost_ticks=max(self.lost_ticks, other.lost_ticks),
+            num_dropped=max(self.num_dropped, other.num_dropped),
         )
 
 
@@ -83,14 +95,20 @@ class StepFingerprint:
     """What a worker's loop has read in one optimizer step, whether it has computed the step or not.
 
     Attributes:
-        digest: A 32-bit hash of the step's first batch, or 0 if the batch is unknown.
+        digest: A 32-bit hash of the values in the step's first batch, or 0 if they are unknown.
         num_samples: Number of samples in all micro-batches of the step, or 0 if it is unknown.
+        order: A 32-bit hash of the indices of the first batch's samples, or 0 if they are unknown.
+        dataset_size: Number of samples in the dataset of those indices, or 0.
+        learning_rate: The script's highest learning rate, or 0 if it is unknown.
     """
 
     step: int
     digest: int
     num_micro_batches: int
     num_samples: int
+    order: int = 0
+    dataset_size: int = 0
+    learning_rate: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +138,7 @@ class MicroBatchReport:
         lookahead_s: How many seconds ahead the worker wants to know its assignments; 0 once its loop has ended.
         steps: The steps that have ended since the previous report.
         settings: The script's settings, until the first reply.
+        is_interrupted: Whether the loop has ended through an error or a signal, and is sending its last updates.
     """
 
     per_step: int
@@ -136,6 +155,11 @@ class MicroBatchReport:
     lookahead_s: float = 0.0
     steps: tuple[StepFingerprint, ...] = ()
     settings: tuple[ScriptSetting, ...] = ()
+    is_interrupted: bool = False
+
+    @property
+    def has_ended(self) -> bool:
+        return not self.lookahead_s and not self.is_interrupted
 
     def __post_init__(self) -> None:
         if not 0 < self.per_step <= MAX_MICRO_BATCHES_PER_STEP or max(self.position, self.frontier) > MAX_TICK // 2:
@@ -156,6 +180,9 @@ class MicroBatchAssignment:
         cells_per_step: Number of equal parts of a step that the server assigns separately.
         largest_share: The fraction of the recent assignments that went to the fastest worker.
         loss: The recent training loss of the other workers, if they report one.
+        lead_position: The position of the lead worker's loop, or None if this worker is the lead.
+        has_lead_ended: Whether that loop has ended, so that the run ends at its position.
+        has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
     """
 
     frontier: int
@@ -164,6 +191,9 @@ class MicroBatchAssignment:
     cells_per_step: int = 1
     largest_share: float = 1.0
     loss: float | None = None
+    lead_position: int | None = None
+    has_lead_ended: bool = False
+    has_other_values: bool = False
 
     def __post_init__(self) -> None:
         if not 0 < self.largest_share <= 1 <= self.cells_per_step or not isfinite(self.loss or 0.0):

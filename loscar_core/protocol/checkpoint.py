@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger
+from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
@@ -24,7 +24,7 @@ class WorkerAccount:
         current: The work of the process `incarnation`.
         earlier: The work of the processes before it.
         loss: Moving average of the training loss, or None if it is unknown or not finite.
-        joined_s, advanced_s: Run times at which the first and the latest batch were reported.
+        advanced_s: Run time at which the latest batch was reported.
     """
 
     name: str
@@ -32,7 +32,6 @@ class WorkerAccount:
     current: WorkReport = WorkReport()
     earlier: WorkReport = WorkReport()
     loss: float | None = None
-    joined_s: float = 0.0
     advanced_s: float = 0.0
 
     @property
@@ -53,6 +52,7 @@ class RunAccount:
         warnings: The latest warnings, oldest first.
         validation, script, total_steps: What the workers have sent in these fields of `WorkReport`.
         outage_s: Seconds that workers have spent in the run while its clock stood still, as without a server.
+        loop: The settings and last steps of the script, with which a restarted script is compared.
     """
 
     workers: tuple[WorkerAccount, ...] = ()
@@ -61,6 +61,7 @@ class RunAccount:
     script: str = ""
     total_steps: int = 0
     outage_s: float = 0.0
+    loop: MicroBatchReport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,5 +137,5 @@ class SavedState:
         Workers discard any state with a lower counter.
         """
         config = replace(self.config, generation=generation, generation_round=self.replica.position.round)
-        account = replace(self.account, validation=None, warnings=())  # They may concern the former final model.
+        account = replace(self.account, validation=None, warnings=(), loop=None)  # They concern the former run.
         return replace(self, config=config, finish_reason="", pending_stop_reason="", lost_progress={}, account=account)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from loscar_core.protocol.checkpoint import RunAccount, WorkerAccount
@@ -31,8 +31,7 @@ MIN_SAVED_FRACTION = 0.05
 """A saving below this fraction of the run's duration is within the error of the estimate."""
 
 MIN_JUDGED_S = 30.0
-MIN_JUDGED_FRACTION = 0.25
-"""Until a run ends, a worker is called unhelpful only after this time and this fraction of the run's duration."""
+"""Until a run ends, a worker is called unhelpful only after it has trained beside others for this long."""
 
 
 class Share(NamedTuple):
@@ -50,6 +49,15 @@ class Gain(NamedTuple):
     shares: dict[str, Share]
     fastest: str = ""
     alone_s: float | None = None
+
+
+@dataclass(slots=True)
+class _SharedTime:
+    """The time in which a worker has trained beside others, and the work of all workers in that time."""
+
+    seconds: float = 0.0
+    work: float = 0.0
+    last_total_work: float = 0.0
 
 
 class RecentRate:
@@ -94,6 +102,8 @@ class Accountant:
         self.saved_names = {worker_id_of(worker.incarnation): worker.name for worker in saved.workers}
         self.progress_rate = RecentRate()
         self.batch_rates: dict[str, RecentRate] = {}
+        self._shared: dict[str, _SharedTime] = {}
+        self._total_work = 0.0
 
     def export_state(self) -> RunAccount:
         return replace(self.account, workers=tuple(self.workers.values()))
@@ -122,12 +132,19 @@ class Accountant:
             self._record_work(name, incarnation, work, report.loss, elapsed_s)
 
     def _record_work(self, name: str, incarnation: bytes, work: WorkReport, loss: float | None, now_s: float) -> None:
-        old = self.workers.get(name) or WorkerAccount(name, joined_s=now_s)
+        old = self.workers.get(name) or WorkerAccount(name)
         if old.incarnation != incarnation or work.batches < old.current.batches:  # Another process has this name.
             old = replace(old, incarnation=incarnation, earlier=old.total, current=WorkReport())
             self.progress_rate.restart()
         new = replace(old, current=WorkReport(work.batches, work.amount, work.alone_s))
         if num_new := work.batches - old.current.batches:
+            shared = self._shared.setdefault(name, _SharedTime(last_total_work=self._total_work))
+            has_company = old.current.batches and self._total_work > shared.last_total_work
+            self._total_work += work.amount - old.current.amount if work.amount else num_new
+            if has_company:
+                shared.seconds += now_s - old.advanced_s
+                shared.work += self._total_work - shared.last_total_work
+            shared.last_total_work = self._total_work
             if loss is not None and old.loss is not None:
                 weight = min(1.0, num_new / min(work.batches, LOSS_WINDOW_BATCHES))
                 loss = weight * loss + (1 - weight) * old.loss
@@ -169,10 +186,12 @@ class Accountant:
         for name, amount in others.items():
             saved_s = (alone_s - duration_s) * amount / others_work
             helps = saved_s >= MIN_SAVED_FRACTION * duration_s
-            worker = self.workers[name]
-            is_new = worker.advanced_s - worker.joined_s < max(MIN_JUDGED_S, MIN_JUDGED_FRACTION * duration_s)
-            replaces_fastest = worker.advanced_s > self.workers[fastest].advanced_s + RECENT_WORK_S
-            is_decided = helps or is_final or not (is_new or replaces_fastest)
+            # The fastest worker may have been absent for most of the run, which is not this worker's fault.
+            shared = self._shared.get(name, _SharedTime())
+            shared_saved_s = (pace_s * shared.work * useful_work / all_work - shared.seconds) * amount / others_work
+            has_trained_alone = shared.work < amount
+            is_useless = shared_saved_s < MIN_SAVED_FRACTION * shared.seconds and not has_trained_alone
+            is_decided = helps or (is_useless and (is_final or shared.seconds >= MIN_JUDGED_S))
             own_alone_s = paces_s[name] * useful_work if name in paces_s else None
             shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None, own_alone_s)
         return Gain(shares, fastest, alone_s)

@@ -53,6 +53,7 @@ class ServerLimits:
     """
 
     min_workers: int | None = option(None, "number of workers that round 1 waits for", "N", minimum=1)
+    lead_worker: str | None = option(None, "the worker that defines the model, the settings and the end", "NAME")
     start_delay_s: float = option(5.0, "without --min-workers, start this long after the last join", "TIME", minimum=0)
     worker_timeout_s: float = option(15.0, "remove a worker that is silent for this long", "TIME", exclusive_minimum=0)
     round_timeout_s: float = option(

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.errors import (
+    LeadPendingError,
     LoscarError,
     MalformedMessageError,
     MissingStateError,
@@ -84,7 +85,9 @@ class ServerStateMachine(ServerState):
         self.run_id = saved.run_id
         self.layout = saved.layout
         self.terms = TermTracker(saved.term)
-        self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches)
+        self.micro_batches = MicroBatchScheduler(
+            self.limits.heartbeat_s, saved.micro_batches, saved.account.loop, self.limits.lead_worker
+        )
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
@@ -151,6 +154,7 @@ class ServerStateMachine(ServerState):
         if self.handler.aggregator is aggregator:
             is_finished = self.phase is ServerPhase.FINISHED
             finish_reason, pending_stop_reason = self.end_reasons
+            reference = self.micro_batches.reference
             yield SavedState(
                 run_id=self.run_id,
                 term=self.terms.current,
@@ -165,7 +169,9 @@ class ServerStateMachine(ServerState):
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
                 micro_batches=self.micro_batches.ledger if is_finished else self.micro_batches.ledger_at(replica.steps),
-                account=self.accountant.export_state(),
+                account=replace(
+                    self.accountant.export_state(), loop=reference.describe_script() if reference else None
+                ),
             )
 
     def on_message(
@@ -396,7 +402,7 @@ class ServerStateMachine(ServerState):
                 more = f" ({len(others)} more buffers differ)" if others else ""
                 text = (
                     f"worker {member.name}: {first}{more}. Each worker keeps its own values. If the model's output "
-                    "depends on such buffers, name them in `extra_buffers` of loscar.join or loscar.attach"
+                    "depends on such buffers, name them in --extra-buffers or `extra_buffers`"
                 )
                 self.warn(text, member)
                 return
@@ -419,6 +425,8 @@ class ServerStateMachine(ServerState):
         if needs_state and not hello.layout.has_mixvr_state:
             raise MissingStateError("the run's method is mixvr, but the worker's model lacks its buffers")
         if self.layout is None:
+            if self.limits.lead_worker not in (None, hello.name) and not hello.has_model_state:
+                raise LeadPendingError(f"waiting until worker {self.limits.lead_worker} begins to train")
             size = hello.layout.num_parameters + hello.layout.buffer_size
             if size > self.limits.max_parameters:
                 raise RejectedError(

@@ -246,6 +246,7 @@ class RunStatus:
     first_round: int = status_field(0, "First round that this server process committed; 0 if there is none yet.")
     digest: int = status_field(0, "Checksum of the global model.")
     min_workers: int | None = status_field(None, "Number of workers that round 1 waits for; null if not set.")
+    lead_worker: str = status_field("", "Name of the worker that defines the run; empty if not set.")
     heartbeat_s: float = status_field(2.0, "Seconds between two heartbeats of a worker.")
     protocol_version: int = status_field(0, "Protocol version of the server.")
     config: dict[str, Any] = status_field({}, "Settings of the run, by option name.")
@@ -333,6 +334,7 @@ def build_status(
         first_round=first_round,
         digest=replica.digest if replica else 0,
         min_workers=machine.limits.min_workers,
+        lead_worker=machine.limits.lead_worker or "",
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
         config=config_to_dict(machine.config),

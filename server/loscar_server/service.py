@@ -19,7 +19,14 @@ from functools import lru_cache, partial
 import grpc
 
 from loscar_core.compression.packed import PackedCodec, load_kernels
-from loscar_core.errors import ConnectError, LoscarError, MalformedMessageError, MissingStateError, StopDeniedError
+from loscar_core.errors import (
+    ConnectError,
+    LeadPendingError,
+    LoscarError,
+    MalformedMessageError,
+    MissingStateError,
+    StopDeniedError,
+)
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
@@ -246,7 +253,7 @@ class ParameterService:
             case fx.StreamRejected(peer, error):
                 stream = self.streams.by_peer.get(peer)
                 # A task's worker learns the run's method from MissingStateError, and joins again at once.
-                if stream is not None and not isinstance(error, MissingStateError):
+                if stream is not None and not isinstance(error, MissingStateError | LeadPendingError):
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
             case fx.RunStarted() | fx.MemberJoined():
                 self._load_kernels_if_worthwhile()

@@ -144,8 +144,6 @@ def asking(model: Network, _: Path, *, skips_steps: bool = True) -> None:
     for epoch in range(STEPS * ACCUMULATION // len(loader)):
         for index, (inputs, targets) in enumerate(loader):
             is_own = loscar.should_compute()
-            if skips_steps and not is_own:
-                continue
             if is_own:
                 noise = 0 * torch.randn(1)
                 loss = functional.mse_loss(model(inputs + epoch * 1e-3 + noise), targets)
@@ -153,8 +151,9 @@ def asking(model: Network, _: Path, *, skips_steps: bool = True) -> None:
                 scaler.scale(loss / ACCUMULATION).backward()
             if index % ACCUMULATION == ACCUMULATION - 1:
                 assert scheduler.last_epoch == (epoch * len(loader) + index) // ACCUMULATION
-                scaler.step(optimizer)
-                scaler.update()
+                if is_own or not skips_steps:
+                    scaler.step(optimizer)
+                    scaler.update()
                 scheduler.step()
                 optimizer.zero_grad()
 

@@ -5,20 +5,18 @@ from __future__ import annotations
 import copy
 import itertools
 import math
-import random
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from processes import Processes
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD, Adam, SparseAdam
-from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, LambdaLR, SequentialLR
+from torch.optim.lr_scheduler import CosineAnnealingLR
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
@@ -325,17 +323,23 @@ def test_exception_in_a_skipped_pass_names_the_cause_and_the_remedy(split_run: A
     assert "loscar.should_compute()" in note
 
 
-def test_model_draws_from_no_global_generator_of_the_script(split_run: Any) -> None:
+def test_model_and_optimizer_leave_the_generator_of_the_script_alone(split_run: Any) -> None:
+    """The Muon of heavyball 3.2.1 draws from PyTorch's global generator in each step (heavyball/utils.py)."""
+
+    class RoundingSgd(SGD):
+        def step(self, closure: Any = None) -> Any:
+            drawn.append(torch.rand(1).item())
+
     model, drawn = nn.Linear(2, 2), []
-    model.register_forward_hook(lambda *_: drawn.append((random.random(), np.random.rand(), torch.rand(1).item())))
-    optimizer = SGD(model.parameters(), 0.1)
+    model.register_forward_hook(lambda *_: drawn.append(torch.rand(1).item()))
+    optimizer = RoundingSgd(model.parameters(), 0.1)
     with split_run:
         for step in range(STEPS):
-            before = random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist()
+            before = torch.get_rng_state()
             model(torch.ones(2)).sum().backward()
-            assert step == 0 or before == (random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist())
             optimizer.step()
-    assert len({number for numbers in drawn for number in numbers}) == 3 * len(drawn)
+            assert step == 0 or torch.equal(before, torch.get_rng_state())
+    assert len(set(drawn)) == len(drawn)
 
 
 # --- Passes that are skipped although the model is unusual --------------------------------------------------
@@ -572,60 +576,20 @@ def test_episodes_end_after_the_run(finished_run: Callable[[], None]) -> None:
 # --- Loops that ask -----------------------------------------------------------------------------------------
 
 
-def make_schedulers(kind: str, optimizer: Any) -> Any:
-    warm_up, decay = LambdaLR(optimizer, lambda step: min(step + 1, 40) / 4), CosineAnnealingLR(optimizer, 9)
-    if kind == "sequential":
-        return SequentialLR(optimizer, [warm_up, decay], [4])
-    return ChainedScheduler([warm_up, decay]) if kind == "chained" else decay
-
-
-@pytest.mark.filterwarnings("ignore:The epoch parameter")
-@pytest.mark.parametrize("kind", ["sequential", "chained", "beyond its end"])
-def test_schedulers_of_all_optimizers_follow_the_steps_that_the_loop_skips(kind: str, split_run: Any) -> None:
-    def train() -> dict[tuple[int, int], list[float]]:
-        model, rates = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2), nn.Linear(2, 2)), {}
-        optimizers = [SGD(layer.parameters(), 0.01) for layer in model]
-        *per_step, per_epoch = (make_schedulers(kind, optimizer) for optimizer in optimizers)
-        for epoch in range(3):
-            for index, inputs in enumerate(torch.ones(7, 2)):
-                if not loscar.should_compute():
-                    continue
-                rates[epoch, index] = [optimizer.param_groups[0]["lr"] for optimizer in optimizers]
-                model(inputs).sum().backward()
-                for optimizer in optimizers:
-                    optimizer.step()
-                for scheduler in per_step:
-                    scheduler.step()
-            per_epoch.step()
-        return rates
-
-    with split_run:
-        computed = train()
-    expected = train()
-    assert len(computed) == 8
-    assert computed == {key: expected[key] for key in computed}
-
-
-@pytest.mark.parametrize(
-    ("accumulation", "interval", "reason"), [(1, 8, "only in some steps"), (4, 1, "differ in length")]
-)
-def test_scheduler_whose_skipped_steps_are_unknown_is_refused(
-    accumulation: int, interval: int, reason: str, split_run: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _, batch: float(batch.step % 3 != 1))
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("place", ["computed steps", "all steps", "epochs"])
+def test_scheduler_is_refused_only_if_it_falls_behind(place: str, split_run: Any) -> None:
     model = nn.Linear(2, 2)
     optimizer = SGD(model.parameters(), 0.01)
     scheduler = CosineAnnealingLR(optimizer, 100)
-    with pytest.raises(ConfigError, match=reason), split_run:  # noqa: PT012
-        for _ in range(4):
-            for index, inputs in enumerate(torch.ones(10, 2)):
-                if not loscar.should_compute():
-                    continue
+    refusal = pytest.raises(ConfigError, match="its CosineAnnealingLR falls behind")
+    with refusal if place == "computed steps" else nullcontext(), split_run:
+        for step, inputs in enumerate(torch.ones(STEPS, 2)):
+            if is_own := loscar.should_compute(inputs):
                 model(inputs).sum().backward()
-                if (index + 1) % accumulation == 0:
-                    optimizer.step()
-                    if index % interval == 0:
-                        scheduler.step()
+                optimizer.step()
+            if {"computed steps": is_own, "all steps": True, "epochs": step % 6 == 5}[place]:
+                scheduler.step()
 
 
 def test_gan_that_joins_late_keeps_the_random_numbers_of_the_script_and_may_count_its_batches(

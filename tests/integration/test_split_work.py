@@ -19,7 +19,7 @@ from processes import Process, Processes, Server, descendants, status_of, wait_u
 from split_work_script import ACCUMULATION, STEPS
 from torch import Tensor, nn
 from torch.optim import LBFGS, SGD, Adam
-from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
+from torch.optim.lr_scheduler import CosineAnnealingLR
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
@@ -117,7 +117,7 @@ def test_trainers_skip_whole_training_steps_and_log_the_loss_of_the_fleet(
     first, second = records = fleet.results("a", "b")
 
     counts = count_batches(records)
-    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, (STEPS + (not with_callback)) * ACCUMULATION)
+    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, STEPS * ACCUMULATION)
     for record in records:
         assert len(record["losses"]) <= len(record["trained"]) + 1  # One pass gives the first loss to log.
         assert 0.02 < torch.tensor(record["logged"][-12:]).mean() < 1.5
@@ -163,7 +163,7 @@ def test_second_worker_joins_a_lone_one_in_a_later_epoch_and_shares_the_rest(
     first, late = records = fleet.results("first", "late")
 
     counts = count_batches(records)
-    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, (STEPS + 1) * ACCUMULATION)
+    assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, (STEPS + (kind != "trainer")) * ACCUMULATION)
     assert len(late["trained"]) > 3 * ACCUMULATION
     assert first["test_loss"] == late["test_loss"] < 1.0
     for process in (fleet.server, *fleet.workers.values()):
@@ -249,12 +249,12 @@ def test_two_ranks_cannot_split_work_but_save_after_an_early_end(
 
 
 @pytest.mark.slow
-def test_second_training_is_refused_at_once(processes: Processes, tmp_path: Path) -> None:
+def test_second_training_runs_alone_with_one_message(processes: Processes, tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     fleet = Fleet(processes, processes.server("--min-workers", "1", "--split-work"), "trainer", tmp_path)
     worker = fleet.start("a", 0.0, TRAIN_TWICE="1")
-    assert worker.wait(WORKER_DEADLINE_S) == ConfigError.exit_code
-    assert "it starts a second training" in worker.err
+    assert worker.wait(WORKER_DEADLINE_S) == 0, worker.err
+    assert worker.err.count("trains again after the end of the run") == 1
 
 
 @pytest.mark.slow
@@ -278,7 +278,7 @@ def test_machines_with_unequal_micro_batches_train_every_sample_once(
     fleet.start("small", 0.02, ACCUMULATION="8", BATCH_SIZE="4", MEET_AT="9")
     records = fleet.results("large", "small")
     samples = [sample for record in records for sample in record["samples"]]
-    assert (len(set(samples)), len(samples)) == (STEPS * 32, (STEPS + 1) * 32)
+    assert (len(set(samples)), len(samples)) == (STEPS * 32, STEPS * 32)
     assert all(len(record["samples"]) > STEPS * 32 / 5 for record in records)
     assert records[0]["test_loss"] < 1.0
 
@@ -297,7 +297,7 @@ for index, inputs in enumerate(torch.rand(150, 16, 8)):
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
-print("distance", (start - model.weight).mean().item() / (150 * 0.5 * rate))
+print("distance", (start - model.eval().weight).mean().item() / (150 * 0.5 * rate))
 """
 
 
@@ -323,18 +323,13 @@ def test_sgd_without_accumulation_moves_at_least_as_far_as_on_one_machine(
 
 
 @pytest.mark.slow
-def test_worker_is_stopped_if_the_batches_drift_apart_and_other_settings_are_reported(
-    processes: Processes, tmp_path: Path
-) -> None:
+def test_batches_that_drift_apart_and_other_settings_are_reported(processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", "2", "--split-work")
     workers = [
         start_small_script(processes, server, tmp_path, *words) for words in (("a", "0.01", "60"), ("b", "0.01", "60"))
     ]
-    codes = [worker.wait(WORKER_DEADLINE_S) for worker in workers]
-    assert sorted(codes) == [0, ConfigError.exit_code]
-    stopped = workers[codes.index(ConfigError.exit_code)]
-    assert re.search(r"reads different batches from step \d+ on.*should_compute", stopped.err)
-    assert "change the setting" not in stopped.err
+    assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0, 0]
+    assert re.search(r"reads other batches than the run from step \d+ on.*25% of the samples", server.err)
     for process in (server, *workers):
         assert re.search(r"argument 1 is [ab] instead of [ab]", process.err)
 
@@ -424,16 +419,6 @@ def adversarial(model: nn.Sequential, _: Any) -> None:
         model[1].weight.data.add_(sign * 0.01)
 
 
-def counter_behind_continue(model: nn.Sequential) -> None:
-    optimizer, step = SGD(model.parameters(), 0.1), 0
-    while step < 10:
-        if not loscar.should_compute():
-            continue
-        loss_of(model).backward()
-        optimizer.step()
-        step += 1
-
-
 def loading_after_asking(model: nn.Sequential) -> None:
     optimizer, batches = SGD(model.parameters(), 0.1), iter(DataLoader(CountingDataset()))
     for _ in range(10):
@@ -449,14 +434,6 @@ def short_first_step(model: nn.Sequential) -> None:
             loss_of(model).backward()
         if index % 4 == 0:
             optimizer.step()
-
-
-def second_loop(model: nn.Sequential) -> None:
-    optimizer = SGD(model.parameters(), 0.1)
-    for _ in range(3):
-        loss_of(model).backward()
-        optimizer.step()
-    plain(model)
 
 
 @with_steps
@@ -499,10 +476,8 @@ REFUSALS = {
     two_backward_calls: "backward more than once",
     sharpness_aware: "changes the weights between two backward passes",
     adversarial: "changes the weights between two backward passes of one step",
-    counter_behind_continue: "skips the increment of `step`",
     loading_after_asking: "loads a batch only if",
     short_first_step: "later steps have more micro-batches",
-    second_loop: "continues to train after the run has ended at step 3",
     without_calls: "forward pass cannot be skipped",
     without_backward: "without a call of backward",
     plateau: "ReduceLROnPlateau",
@@ -559,6 +534,7 @@ def test_asking_loop_may_do_what_replay_refuses(optimizer_class: Any, processes:
             for optimizer in optimizers:
                 optimizer.zero_grad()
                 optimizer.step(closure)
+        model(torch.ones(2))
         assert run.finished
     assert not any(torch.allclose(layer.weight, weight) for layer, weight in zip(model, initial, strict=True))
 
@@ -572,7 +548,8 @@ def test_all_steps_are_trained_whatever_the_step_count(
 ) -> None:
     is_too_large = "12" in length
     with loscar.attach(processes.server("--min-workers", "1", *length).address) as run:
-        plain(make_model())
+        plain(model := make_model())
+        model.eval()
         assert run.finished is not is_too_large
     assert run.session is not None
     assert run.session.steps == 10
@@ -588,29 +565,30 @@ def test_run_ends_with_a_loop_whose_last_micro_batches_make_up_no_step(processes
             loss_of(model).backward()
             if index % 4 == 3:
                 optimizer.step()
+        model.state_dict()
         assert run.finished
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["--steps", "scheduler", None])
-def test_loop_that_saves_before_its_last_step_saves_the_final_model_or_is_warned(
-    source: str | None, processes: Processes, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("source", ["--steps", "scheduler"])
+def test_loop_that_saves_before_its_last_step_ends_the_run_only_with_steps(
+    source: str, processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """nanoGPT (3adf61e) counts from 0 to `max_iters` inclusive, and saves at the top of its `while True` loop."""
     model, step = make_model(), 0
     optimizer = SGD(model.parameters(), 0.1)
-    scheduler = CosineAnnealingLR(optimizer, 9) if source == "scheduler" else StepLR(optimizer, 9)
+    scheduler = CosineAnnealingLR(optimizer, 9)
     length = ["--steps", "9"] if source == "--steps" else ["--split-work"]
     with loscar.attach(processes.server("--min-workers", "1", *length).address) as run:
         while step <= 9:
             if step % 3 == 0:
                 model.state_dict()
-                assert run.finished is (step == 9 and source is not None)
+                assert run.finished is (step == 9 and source == "--steps")
             loss_of(model).backward()
             optimizer.step()
             scheduler.step()
             step += 1
-    assert ("next time --steps 9" in caplog.text) is (source is None)
+    assert "trains again" not in caplog.text
 
 
 class ForwardingWrapper(nn.Module):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from copy import deepcopy
 from typing import Any
 
@@ -16,7 +15,6 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 
 import loscar
-from loscar._torch.final_weights_check import EDIT_CHECK_INTERVAL
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
@@ -222,80 +220,12 @@ def test_adapter_that_a_script_has_merged_before_its_exit_causes_no_warning(capl
 # --- Final weights ------------------------------------------------------------------------------------------
 
 
-def mask_own_row(weight: Tensor, worker: int) -> None:
-    """Zero a row that the other worker trains.
-
-    AdaLoRA chooses its ranks from local gradients, and zeroes the others after every step (PEFT 0.22.0,
-    `mask_using_rank_pattern` in peft/tuners/adalora/layer.py).
-    """
-    weight.data[worker] = 0
-
-
-def mask_same_row(weight: Tensor, worker: int) -> None:
-    weight.data[0] = 0
-
-
-def normalize(weight: Tensor, worker: int) -> None:
-    weight.data = nn.functional.normalize(weight.data)
-
-
-@pytest.mark.parametrize(
-    "edit", [mask_own_row, mask_same_row, pytest.param(normalize, marks=pytest.mark.slow)], ids=lambda f: f.__name__
-)
-def test_edits_of_the_final_model_cause_a_warning_only_if_the_workers_disagree(
-    edit: Callable[[Tensor, int], None], processes: Processes, caplog: pytest.LogCaptureFixture
-) -> None:
-    server = processes.server("--min-workers", "2", "--max-steps", "100", "--linger", "0s")
-    initial = nn.Linear(8, 4, bias=False)
-
-    def work(worker: int) -> Tensor:
-        model = deepcopy(initial)
-        optimizer = SGD(model.parameters(), 0.1)
-        with loscar.join(server.address, model, name=f"w{worker}", optimizer=optimizer) as session:
-            while not session.finished:
-                take_step(optimizer, (model(torch.eye(8)) - 1).square().sum())
-                edit(model.weight, worker)
-        return model.weight
-
-    with ThreadPoolExecutor(2) as pool:
-        first, second = pool.map(work, range(2))
-    assert torch.allclose(first, second, rtol=0.01) == (edit is not mask_own_row)
-    assert server.wait() == 0
-    assert server.err.count("end with different models") == (edit is mask_own_row)
-    assert not warnings_in(caplog)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("bounds", [(-0.1, 0.1), (0.0, 9.0)])
-def test_workers_with_a_shared_constraint_may_load_their_own_weights_at_the_end(
-    bounds: tuple[float, float], processes: Processes, caplog: pytest.LogCaptureFixture
-) -> None:
-    server = processes.server("--min-workers", "2", "--max-steps", "100", "--linger", "0s")
-    initial = nn.Linear(8, 4, bias=False)
-
-    def work(worker: int) -> None:
-        model = deepcopy(initial)
-        optimizer = SGD(model.parameters(), 0.1)
-        best = torch.randn(4, 8, generator=torch.Generator().manual_seed(worker)).mul(0.1).clamp(*bounds)
-        with closing(loscar.join(server.address, model, name=f"w{worker}", optimizer=optimizer)) as session:
-            while not session.finished:
-                take_step(optimizer, (model(torch.eye(8)).T - torch.linspace(-1, 1, 8)).square().sum())
-                model.weight.data.clamp_(*bounds)
-            model.load_state_dict({"weight": best})
-
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(work, range(2)))
-    assert warnings_in(caplog) == []
-    assert server.wait() == 0
-    assert "different models" not in server.err
-
-
 @pytest.mark.slow
 def test_steps_after_closing_a_finished_session_are_ignored(processes: Processes) -> None:
     server = processes.server("--min-workers", "1")
     with loscar.join(server.address, nn.Linear(8, 4)) as session:
         session.step()
-    for _ in range(EDIT_CHECK_INTERVAL):
+    for _ in range(20):
         session.step()
     assert session.steps == 1
 
@@ -313,6 +243,6 @@ def test_constraint_after_the_last_step_of_a_split_run_is_kept(
             (model(torch.eye(8)) - 1).square().sum().backward()
             optimizer.step()
             optimizer.zero_grad()
-            normalize(model.weight, 0)
+            model.weight.data = nn.functional.normalize(model.weight.data)
     torch.testing.assert_close(model.weight.norm(dim=1), torch.ones(4))
     assert not [message for message in warnings_in(caplog) if "undone" in message or "different" in message]

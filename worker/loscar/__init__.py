@@ -50,7 +50,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 if TYPE_CHECKING:
     from loscar._attach.attach import attach
-    from loscar._attach.loop_gate import should_compute
+    from loscar._attach.loop_gate import is_catching_up, should_compute
     from loscar._join import join
     from loscar._torch.validation import log_validation_loss
     from loscar.network_options import NetworkOptions
@@ -83,6 +83,7 @@ __all__ = [
     "SupersededError",
     "VersionMismatchError",
     "attach",
+    "is_catching_up",
     "join",
     "log_validation_loss",
     "lr_scheduler",
@@ -96,6 +97,7 @@ _LAZY_MODULES = {
     "Session": "session",
     "SessionStatus": "session",
     "attach": "_attach.attach",
+    "is_catching_up": "_attach.loop_gate",
     "join": "_join",
     "log_validation_loss": "_torch.validation",
     "lr_scheduler": "optim.lr_scheduler",

@@ -73,6 +73,7 @@ class SessionInternals:
         ranks: The ranks that form the worker, or None if this process is a worker by itself.
         servers: The worker's side of the run. None on all ranks but the first.
         on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
+        should_stop_waiting: Ends the wait in `finish` if it returns True.
         is_in_block: Whether a `with` block will close the session.
     """
 
@@ -81,6 +82,7 @@ class SessionInternals:
     ranks: RankBroadcast | None
     servers: ServerGroup | None = None
     on_final_model: Callable[[], None] = lambda: None
+    should_stop_waiting: Callable[[], bool] = lambda: False
     is_in_block: bool = False
 
 
@@ -503,7 +505,7 @@ class Session:
 
     @property
     def _should_stop_waiting(self) -> bool:
-        return self._interrupted or time.perf_counter() >= self._deadline_s
+        return self._interrupted or time.perf_counter() >= self._deadline_s or self.internals.should_stop_waiting()
 
     def _require_local_model(self) -> None:
         """Raise an error if a merge would be lost, or the module no longer has the parameters that the run averages."""

@@ -27,6 +27,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_server_address(parser)
     options.add_training_command(parser)
     options.add_workers_option(parser)
+    options.add_extra_buffers_option(parser)
     options.add_dataclass_options(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size", "server"))
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
     text = "terminate COMMAND when the run finishes; for loops that never end by themselves"
@@ -43,7 +44,7 @@ def run(args: Namespace) -> int:
     options.reject_empty("JOIN_URL", args.server)
     if args.command:
         return _run_command(args)
-    for name in ("exit_on_finish", "workers"):
+    for name in ("exit_on_finish", "workers", "extra_buffers"):
         if getattr(args, name):
             raise ConfigError(f"{options.to_flag(name)} applies only to a command, not to a task")
     if args.task is None:
@@ -119,6 +120,7 @@ def _run_command(args: Namespace) -> int:
 
     join = options.read_dataclass_options(WorkerOptions, args, *SESSION_OPTIONS)
     join |= {
+        "extra_buffers": args.extra_buffers or [],
         "metadata": parse_metadata(join["metadata"]),
         "run_name": options.reject_empty("--run-name", args.run_name),
     }

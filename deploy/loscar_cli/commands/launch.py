@@ -12,6 +12,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from loscar._attach.script_report import STATE_DIR_ENV_VAR
 from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
@@ -20,9 +21,10 @@ from loscar_cli.launch.local_server import LocalServer
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import ConfigError, LoscarError, PortInUseError
+from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.config import ServerLimits
 from loscar_proto.rpc.address import (
     LAUNCH_DIR,
@@ -46,10 +48,16 @@ DASHBOARD_PORT = 8080
 PORT_WAIT_S = 12.0
 """After `launch` was killed, its server may hold the port for this long while it saves the run."""
 
+OUTAGE_REASONS = LeaveReason.STREAM_CLOSED, LeaveReason.LEASE_EXPIRED
+MAX_ABSENCE_S = 120.0
+"""The server waits this long for the return of its last worker."""
+
 QUIET_STOP_S = 3.0
 POLL_INTERVAL_S = 0.1
 
-_OWN_OPTIONS = frozenset({"command", "name", "workers", "output", "no_split_work", "config", "handler"})
+_OWN_OPTIONS = frozenset(
+    {"command", "name", "extra_buffers", "workers", "output", "no_split_work", "config", "handler"}
+)
 """All other options are passed to the server."""
 
 
@@ -59,6 +67,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--no-split-work", action="store_true", help=text)
     options.add_workers_option(parser)
     options.add_dataclass_options(parser, WorkerOptions, "name")
+    options.add_extra_buffers_option(parser)
     options.add_dataclass_options(parser, ServerLimits, "min_workers")
     text = "start or resume this run (default: resume the last run if it is unfinished, else start the next)"
     parser.add_argument("--run-name", metavar="NAME", help=text)
@@ -125,6 +134,7 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
     run_dir = args.output.absolute() / run_name
     return {
         "min_workers": 1,
+        "lead_worker": options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0],
         **({"advertise": host} if is_loopback(host) else {}),  # Otherwise the server would issue no join URL.
         **given,
         "listen": format_address(host, history.port),
@@ -177,6 +187,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     # These imports take about as long as the server's start.
     from loscar_cli.launch.run_monitor import monitor_run
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
+    from loscar_core.server.phases.split_run import MAX_HARMLESS_UNTRAINED_FRACTION
 
     addresses = await child.read_announcement()
     supervision = asyncio.create_task(server.supervise(), name="server")
@@ -184,12 +195,13 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
         script = ScriptOptions(
             command=args.command,
-            name=options.reject_empty("--name", args.name),
+            name=settings["lead_worker"],
             num_workers=options.read_workers(args),
             model_path=run_dir / "model.safetensors",
             log_dir=run_dir / "logs",
             log_level=args.log_level,
-            environment={"LOSCAR_JOIN": local_url},
+            environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
+            join={"extra_buffers": args.extra_buffers or []},
         )
         workers = ScriptWorkers(script)
         supervision.add_done_callback(lambda _: workers.stop(signal.SIGTERM))
@@ -202,7 +214,10 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         await _stop_server(server, supervision)
     if monitor.is_finished:
         announce(f"Report: {run_dir / 'report.html'}")
-    elif _has_checkpoint(run_dir):
+        counts = monitor.status.micro_batches
+        if not status and counts and counts["never_trained"] > MAX_HARMLESS_UNTRAINED_FRACTION * counts["trained"]:
+            raise IncompleteRunError(f"the final model lacks {counts['never_trained']:,} micro-batches")
+    elif _has_checkpoint(run_dir) and status != ConfigError.exit_code:  # The same command would fail again.
         announce(
             f"Saved {selected.name} in {run_dir}. To continue it, run the same command again.",
             "Other machines wait ten minutes for that. Later, run their command again too.",
@@ -217,7 +232,8 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
         announce(selected.note)
     action = "Starting" if selected.is_new else "Resuming"
     announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
-    announce(f"    {shlex.join(['loscar', 'join', addresses['join'], '--', *args.command])}")
+    shared = ["--extra-buffers", ",".join(args.extra_buffers)] if args.extra_buffers else []
+    announce(f"    {shlex.join(['loscar', 'join', addresses['join'], *shared, '--', *args.command])}")
     if (note := format_private_address_note(addresses["join"])) is not None:
         announce(note)
     announce(f"Dashboard: {addresses['dashboard']}")
@@ -227,7 +243,9 @@ async def _serve_other_workers(monitor: RunMonitor, workers: ScriptWorkers, supe
     """After this machine's command has failed, wait until the others have finished or left, or a signal arrives."""
 
     def has_other_workers() -> bool:
-        return any(member.name not in monitor.own_names for member in monitor.status.members)
+        last_departures = {left.name: left for left in monitor.status.departures}.values()
+        absent = [left.name for left in last_departures if left.reason in OUTAGE_REASONS and left.ago_s < MAX_ABSENCE_S]
+        return not {*absent, *(member.name for member in monitor.status.members)} <= set(monitor.own_names)
 
     if not has_other_workers():
         return

@@ -66,7 +66,7 @@ class Invocation:
 
 
 class SelectedRun(NamedTuple):
-    """The run that a command starts or resumes. `note` explains why an unfinished run is not resumed."""
+    """The run that a command starts or resumes. `note` says what has changed since an unfinished run."""
 
     name: str
     is_new: bool
@@ -116,7 +116,8 @@ class RunHistory:
                 raise ConfigError(f"run {name} has finished or was deleted").with_hint(
                     "choose another --run-name, or omit the option"
                 )
-            return SelectedRun(name, is_new=self._is_unused(name))
+            change = invocation.find_change(self._runs.get(name, invocation))
+            return SelectedRun(name, self._is_unused(name), change and f"Resuming {name} although {change}.")
         note = None
         latest = next(reversed(self._runs), None)
         if latest is not None and self._is_unfinished(latest):

@@ -137,11 +137,12 @@ class ScriptWorkers:
 
     def _iter_free_names(self, monitor: RunMonitor) -> Iterator[str]:
         base = self._options.name or socket.gethostname().partition(".")[0]
-        taken = {member.name for member in monitor.status.members}
+        taken = {monitor.status.lead_worker, *(member.name for member in monitor.status.members)}
         for number in count(1):
             name = base if number == 1 else f"{base}-{number}"
             # The status does not list the workers that another command on this machine is still starting.
-            if self._options.name or (name not in taken and try_claim(Path(tempfile.gettempdir()), monitor.key + name)):
+            is_free = name not in taken and try_claim(Path(tempfile.gettempdir()), monitor.key + name)
+            if is_free or self._options.name:
                 yield name
 
     def _start(self, name: str, variables: Mapping[str, str], status: RunStatus, stack: ExitStack) -> _Worker:

@@ -89,6 +89,10 @@ def format_summary(status: RunStatus) -> str:
             f"Ended early at step {_format_step(status)}, after {duration}: {status.stop_reason}. "
             f"The script's remaining {count}steps were skipped."
         )
+    if num_missing := status.micro_batches.get("never_trained"):
+        total = num_missing + status.micro_batches["trained"]
+        outcome = outcome.replace("Finished in", "Ended after")
+        outcome += f" The model lacks {num_missing:,} of {total:,} micro-batches ({num_missing / total:.1%})."
     losses = []
     if status.loss is not None:
         losses.append(f"Training loss: {format_field('loss', status.loss)}.")

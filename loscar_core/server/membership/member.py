@@ -80,6 +80,7 @@ class OneTimeWarning(Enum):
     """A log message that appears at most once per member."""
 
     DELAYS_ROUNDS = auto()
+    BATCH_ORDER = auto()
     RARE_AVERAGES = auto()
     STOP_DENIED = auto()
     BATCHES = auto()

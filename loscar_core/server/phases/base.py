@@ -107,7 +107,7 @@ class ServerState:
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
-        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
+        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s, lead_name=limits.lead_worker)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
 

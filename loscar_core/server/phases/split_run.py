@@ -1,6 +1,6 @@
 """The server's part in a run that splits a script's work: it compares the loops, assigns their work, and ends the run.
 
-The loop of the worker that has been connected longest is the reference for all others.
+The lead's loop is the reference for all others. Checkpoints describe it, so a restarted script is compared too.
 """
 
 from __future__ import annotations
@@ -10,18 +10,27 @@ from itertools import islice
 from math import isfinite
 
 from loscar_core.data.micro_batch_schedule import ScheduledWorker
-from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchReport, StepFingerprint
+from loscar_core.data.micro_batches import (
+    TICKS_PER_STEP,
+    MicroBatchAssignment,
+    MicroBatchReport,
+    StepFingerprint,
+    behind_run_error,
+)
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
 from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member, OneTimeWarning
-from loscar_core.server.phases.base import ServerState
+from loscar_core.server.phases.base import ServerPhase, ServerState
 
-NUM_DIFFERING_STEPS = 3
-"""A worker is stopped if this many steps in a row differ. A single step may differ through a random augmentation."""
+NUM_COMPARED_STEPS = 4
+"""Loops differ if this many steps in a row do. A single step may differ by chance."""
+
+MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
+"""Some loops omit their scheduler's step after an overflow, which only the machine that computes the step notices."""
 
 MAX_REPORTED_DIFFERENCES = 8
 
-TRAINING_SETTINGS = "the optimizer", "the scheduler", "the trainer"
+TRAINING_SETTINGS = "the optimizer", "the scheduler", "the trainer", "the loop"
 """Prefixes of the settings that certainly change the training. Others, such as arguments, may only be paths."""
 
 MAX_HARMLESS_UNTRAINED_FRACTION = 0.02
@@ -56,17 +65,38 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
             "back. Start the script again, from its first step or an earlier checkpoint, so that the undone steps are "
             "trained again"
         )
-    is_new = member.incarnation not in scheduler.workers
+    known = scheduler.workers.get(member.incarnation)
+    num_trained = known.num_trained if known else 0
+    run_position = min(scheduler.loop_end or scheduler.ledger.end, scheduler.ledger.end)
+    # A worker that returns to a restarted server has trained, although this server has not seen it.
+    has_trained = num_trained or report.trained or member.stats.report.steps
+    if report.has_ended and report.position < run_position and not has_trained:
+        raise behind_run_error(f"has ended at step {report.position // TICKS_PER_STEP}")
     scheduler.record(member.incarnation, member.name, report, server.now)
     for name, count in scheduler.release_departed(server.now):
         server.log(f"reassigning the {count} micro-batches of worker {name} to the workers that have not passed them")
     worker = scheduler.workers[member.incarnation]
-    reference = next(other for other in scheduler.workers.values() if other.disconnected_s is None)
+    _count_lost_updates(server, member, worker, worker.num_trained - num_trained)
+    reference = scheduler.reference
+    if reference is None or (reference.disconnected_s is not None and not scheduler.ledger.done):
+        if server.members.names.by_name.get(server.limits.lead_worker or member.name) not in (None, member):
+            return MicroBatchAssignment(report.position)  # The lead reports next.
+        reference = scheduler.reference = worker
+        worker.are_settings_checked = True
+    has_other_values = False
     if reference is not worker:
-        if is_new:
+        if not worker.are_settings_checked:
             _compare_settings(server, worker, reference)
-        _require_same_loop(worker, reference)
+            worker.are_settings_checked = True
+        has_other_values = _compare_steps(server, member, worker, reference)
+    if scheduler.lead is not worker:
         _exclude_if_link_is_too_slow(server, member, worker)
+    elif worker.has_trained and reference is not worker:
+        # A script that has resumed from its own checkpoint cannot tell its initial settings.
+        initial = {name: value for name, value in reference.settings.items() if name.startswith(TRAINING_SETTINGS)}
+        worker.settings = initial | worker.settings
+        worker.is_excluded = False
+        scheduler.reference = worker
 
     assignment = scheduler.assign(member.incarnation, server.now)
     shares = scheduler.shares()
@@ -74,7 +104,37 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         # A worker takes only the steps in which it computes at least one micro-batch.
         work = max(shares.get(member.incarnation, 0.0), 1 / assignment.cells_per_step)
         server.handler.aggregator.weighting.work.work_per_step[member.name] = work
-    return replace(assignment, loss=_loss_of_others(server, member, shares))
+    return replace(assignment, loss=_loss_of_others(server, member, shares), has_other_values=has_other_values)
+
+
+def _count_lost_updates(server: ServerState, member: Member, worker: ScheduledWorker, num_new: int) -> None:
+    """Count the `num_new` micro-batches as dropped if they are, and estimate what the worker's failure would lose."""
+    worker.num_unsent = 0
+    if server.handler.aggregator is None or server.phase is ServerPhase.FINISHED or worker.report.is_interrupted:
+        return
+    weighting = server.handler.aggregator.weighting
+    record = weighting.work.records.get(member.name)
+    if weighting.guard.is_quarantined(member.name):
+        server.micro_batches.drop(num_new)
+    elif record is None or record.incarnation != member.incarnation:
+        worker.num_unsent = worker.num_trained
+    else:
+        unsent_steps = max(0, member.stats.report.steps - record.total_steps)
+        worker.num_unsent = round(count_micro_batches(member, unsent_steps))
+
+
+def count_micro_batches(member: Member, steps: int) -> float:
+    """Return the usual number of micro-batches in so many of a worker's own steps."""
+    report = member.stats.report
+    return steps * (report.work.batches / report.steps if report.work and report.steps else 1)
+
+
+def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the same command") -> ConfigError:
+    if reference.disconnected_s is None:
+        return ConfigError(
+            f"cannot split the work with worker {reference.name}: {difference}. {remedy} on all machines"
+        )
+    return ConfigError(f"cannot continue this run: {difference}. {remedy} as before, or give a new --run-name")
 
 
 def _exclude_if_link_is_too_slow(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
@@ -131,49 +191,69 @@ def _compare_settings(server: ServerState, worker: ScheduledWorker, reference: S
         for name in names
         if ours and theirs and ours.get(name) != theirs.get(name)
     ]
-    if any(difference.startswith(TRAINING_SETTINGS) for difference in differences):
-        raise ConfigError(
-            f"cannot split the work with worker {reference.name}: {'; '.join(differences[:MAX_REPORTED_DIFFERENCES])}. "
-            "Use the same command on all machines"
+    differences.sort(key=lambda difference: not difference.startswith(TRAINING_SETTINGS))
+    if differences and differences[0].startswith(TRAINING_SETTINGS):
+        raise _refusal(
+            reference, "; ".join(differences[:MAX_REPORTED_DIFFERENCES]), "Use the same command and settings"
         )
+    other = f"worker {reference.name}" if reference.disconnected_s is None else "the run so far"
     for difference in differences[:MAX_REPORTED_DIFFERENCES]:
-        text = f"worker {worker.name} differs from worker {reference.name}: {difference}"
+        text = f"worker {worker.name} differs from {other}: {difference}"
         server.warn(text, *map(server.members.names.by_name.get, (worker.name, reference.name)))
 
 
-def _require_same_loop(worker: ScheduledWorker, reference: ScheduledWorker) -> None:
-    """Raise ConfigError if the worker's script takes other steps than the reference, or reads other batches in them."""
-    prefix = f"cannot split the work with worker {reference.name}: this script"
+def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker, reference: ScheduledWorker) -> bool:
+    """Warn if a loop reads its samples in another order, and return whether the same samples have other values.
+
+    Raises:
+        ConfigError: If the loop has another length, dataset or batch size, or has changed its rate while skipping.
+    """
     ours, theirs = worker.report.total_steps, reference.report.total_steps
     if ours and theirs and ours != theirs:
-        raise ConfigError(f"{prefix} takes {ours} steps instead of {theirs}. Use the same command on all machines")
-    common = (step for step in reversed(worker.steps) if step in reference.steps)
-    pairs = [(worker.steps[step], reference.steps[step]) for step in islice(common, NUM_DIFFERING_STEPS)]
-    if len(pairs) < NUM_DIFFERING_STEPS:
-        return
-    own, other = pairs[-1]
-    if all(_have_different_sizes(*pair) for pair in pairs):
-        raise ConfigError(
-            f"{prefix} has {own.num_samples} samples in step {own.step + 1} instead of {other.num_samples}. Use the "
-            "same batch size and accumulation on all machines, or at least the same product of the two"
+        raise _refusal(reference, f"this script takes {ours} steps instead of {theirs}")
+    common = ((worker.steps[step], reference.steps[step]) for step in reversed(worker.steps) if step in reference.steps)
+    pairs = list(islice(common, NUM_COMPARED_STEPS))
+    if len(pairs) < NUM_COMPARED_STEPS:
+        return False
+    own, other = pairs[0]
+
+    def always_differ(field: str) -> bool:
+        return all(0 != getattr(first, field) != getattr(second, field) != 0 for first, second in pairs)
+
+    if always_differ("dataset_size"):
+        difference = f"this script's dataset has {own.dataset_size} samples instead of {other.dataset_size}"
+        raise _refusal(reference, difference, "Use the same data")
+    has_fixed_sizes = len({(first.num_samples, second.num_samples) for first, second in pairs}) == 1
+    if has_fixed_sizes and always_differ("num_samples"):
+        difference = f"this script has {own.num_samples} samples in step {own.step + 1} instead of {other.num_samples}"
+        raise _refusal(reference, difference, "Use the same product of batch size and accumulation")
+    if not member.stats.report.steps and _has_other_rate(own, reference):
+        raise behind_run_error(f"has set a learning rate of {own.learning_rate:.3g}, not {other.learning_rate:.3g},")
+    if any(first.num_micro_batches != second.num_micro_batches for first, second in pairs):
+        return False
+    if any(first.order == second.order != 0 for first, second in pairs):
+        is_same_order = all(first.order == second.order for first, second in pairs)
+        return is_same_order and always_differ("digest") and all(a.digest != b.digest for a, b in common)
+    if (always_differ("order") or always_differ("digest")) and member.should_warn_once(OneTimeWarning.BATCH_ORDER):
+        # With independent orders and equal shares, a sample is in both halves, or in neither, with probability 1/4.
+        count = f"about {own.dataset_size // 4} of the {own.dataset_size}" if own.order else "about 25% of the"
+        cause = "" if own.order else "Check that it has the same data. Unless only its augmentation differs, "
+        server.warn(
+            f"worker {worker.name} reads other batches than the run from step {pairs[-1][0].step + 1} on or earlier. "
+            f"{cause or 'In that order, '}{count} samples of each shared epoch are repeated, and as many are missed. "
+            "To avoid that, seed the shuffle with the epoch's number",
+            *server.members.workers(),
         )
-    if all(_have_different_batches(*pair) for pair in pairs):
-        raise ConfigError(
-            f"{prefix} reads different batches from step {own.step + 1} on or earlier. Use the same fixed seed, data "
-            "and number of loader processes on all machines. A loop that drops some batches, as after a NaN, needs "
-            "`if not loscar.should_compute(): continue`"
-        )
+    return False
 
 
-def _have_different_sizes(first: StepFingerprint, second: StepFingerprint) -> bool:
-    """Compare only loops with different accumulations, because in others a differing size means a differing batch."""
-    is_comparable = first.num_micro_batches != second.num_micro_batches and first.num_samples and second.num_samples
-    return bool(is_comparable) and first.num_samples != second.num_samples
-
-
-def _have_different_batches(first: StepFingerprint, second: StepFingerprint) -> bool:
-    is_comparable = first.num_micro_batches == second.num_micro_batches and first.digest and second.digest
-    return bool(is_comparable) and first.digest != second.digest
+def _has_other_rate(own: StepFingerprint, reference: ScheduledWorker) -> bool:
+    nearby = range(own.step - MAX_SCHEDULE_LAG_STEPS, own.step + MAX_SCHEDULE_LAG_STEPS + 1)
+    rates = [reference.steps[step].learning_rate for step in nearby if step in reference.steps]
+    margin = max(rates) - min(rates) + RATE_TOLERANCE * max(rates)
+    return (
+        own.learning_rate > 0 < max(rates) and abs(own.learning_rate - reference.steps[own.step].learning_rate) > margin
+    )
 
 
 def find_reason_to_end(server: ServerState) -> str | None:
@@ -199,6 +279,10 @@ def find_reason_to_end(server: ServerState) -> str | None:
 
 def report_counts(server: ServerState) -> None:
     """Log the account of the run's micro-batches, on the server and on all workers."""
+    for worker in server.micro_batches.workers.values():
+        if worker.disconnected_s is not None or worker.name in server.ending.lost_progress:
+            server.micro_batches.drop_unsent(worker)
+        worker.num_unsent = 0
     counts = server.micro_batches.counts
     text = f"micro-batches: {counts.trained} trained, {counts.repeated} repeated, {counts.never_trained} never trained"
     if not server.micro_batches.loop_end:

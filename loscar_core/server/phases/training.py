@@ -431,6 +431,8 @@ class Training(PhaseHandler):
             late = late_updates.pop(0)
             if self.aggregator.weighting.aggregation is Aggregation.MEAN:
                 continue  # The plain mean takes every update in full.
+            if (member := self.members.names.by_name.get(late.name)) is not None:
+                self.server.micro_batches.drop(split_run.count_micro_batches(member, late.dropped_steps))
             total = min(totals.get(late.name, 0) + late.dropped_steps, MAX_DROPPED_STEPS)
             if late.name in totals or len(totals) < self.limits.max_workers:
                 totals[late.name] = total

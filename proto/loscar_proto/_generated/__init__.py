@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "657fe20b62b8b2a241a59b9d524f7e9699546db6aa05a1698a977b178aa78693"
+SHA256 = "605e9ad02aa606f6c1150cae7701c1f1cdf054e0b0a23480442ddfa5537f4e93"

@@ -368,7 +368,7 @@ class Contribution(_message.Message):
     def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., count: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "final_mask_fingerprint", "step_offset", "work")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
@@ -383,7 +383,6 @@ class WorkerReport(_message.Message):
     OVERHEAD_S_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     BATCH_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    FINAL_MASK_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     STEP_OFFSET_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     steps: int
@@ -400,10 +399,9 @@ class WorkerReport(_message.Message):
     overhead_s: float
     device: str
     batch_fingerprint: int
-    final_mask_fingerprint: int
     step_offset: int
     work: WorkReport
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., final_mask_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ...) -> None: ...
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ...) -> None: ...
 
 class WorkReport(_message.Message):
     __slots__ = ("batches", "amount", "alone_s", "total_steps", "script", "validation")
@@ -432,30 +430,38 @@ class Validation(_message.Message):
     def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
 class MicroBatchLedger(_message.Message):
-    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks")
+    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks", "num_dropped")
     DONE_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     NUM_TRAINED_FIELD_NUMBER: _ClassVar[int]
     NUM_REPEATED_FIELD_NUMBER: _ClassVar[int]
     LOST_TICKS_FIELD_NUMBER: _ClassVar[int]
+    NUM_DROPPED_FIELD_NUMBER: _ClassVar[int]
     done: _containers.RepeatedScalarFieldContainer[int]
     position: int
     num_trained: int
     num_repeated: int
     lost_ticks: int
-    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ...) -> None: ...
+    num_dropped: int
+    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ...) -> None: ...
 
 class StepFingerprint(_message.Message):
-    __slots__ = ("step", "digest", "num_micro_batches", "num_samples")
+    __slots__ = ("step", "digest", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate")
     STEP_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     NUM_MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     NUM_SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    ORDER_FIELD_NUMBER: _ClassVar[int]
+    DATASET_SIZE_FIELD_NUMBER: _ClassVar[int]
+    LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     step: int
     digest: int
     num_micro_batches: int
     num_samples: int
-    def __init__(self, step: _Optional[int] = ..., digest: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ...) -> None: ...
+    order: int
+    dataset_size: int
+    learning_rate: float
+    def __init__(self, step: _Optional[int] = ..., digest: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ..., order: _Optional[int] = ..., dataset_size: _Optional[int] = ..., learning_rate: _Optional[float] = ...) -> None: ...
 
 class ScriptSetting(_message.Message):
     __slots__ = ("name", "value")
@@ -466,7 +472,7 @@ class ScriptSetting(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
-    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "ledger", "compute_s", "skip_s", "lookahead_s", "steps", "settings")
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "ledger", "compute_s", "skip_s", "lookahead_s", "steps", "settings", "is_interrupted")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -481,6 +487,7 @@ class MicroBatchReport(_message.Message):
     LOOKAHEAD_S_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     per_step: int
     total_steps: int
     takes_whole_steps: bool
@@ -495,23 +502,30 @@ class MicroBatchReport(_message.Message):
     lookahead_s: float
     steps: _containers.RepeatedCompositeFieldContainer[StepFingerprint]
     settings: _containers.RepeatedCompositeFieldContainer[ScriptSetting]
-    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ...) -> None: ...
+    is_interrupted: bool
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss")
+    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss", "lead_position", "has_lead_ended", "has_other_values")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     CELLS_PER_STEP_FIELD_NUMBER: _ClassVar[int]
     LARGEST_SHARE_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
+    LEAD_POSITION_FIELD_NUMBER: _ClassVar[int]
+    HAS_LEAD_ENDED_FIELD_NUMBER: _ClassVar[int]
+    HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     ledger: MicroBatchLedger
     cells_per_step: int
     largest_share: float
     loss: float
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ...) -> None: ...
+    lead_position: int
+    has_lead_ended: bool
+    has_other_values: bool
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ..., lead_position: _Optional[int] = ..., has_lead_ended: bool = ..., has_other_values: bool = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "micro_batches")
@@ -830,38 +844,38 @@ class SavedState(_message.Message):
     def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ..., finish_reason: _Optional[str] = ...) -> None: ...
 
 class RunAccount(_message.Message):
-    __slots__ = ("workers", "warnings", "validation", "script", "total_steps", "outage_s")
+    __slots__ = ("workers", "warnings", "validation", "script", "total_steps", "outage_s", "loop")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     VALIDATION_FIELD_NUMBER: _ClassVar[int]
     SCRIPT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     OUTAGE_S_FIELD_NUMBER: _ClassVar[int]
+    LOOP_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerAccount]
     warnings: _containers.RepeatedScalarFieldContainer[str]
     validation: Validation
     script: str
     total_steps: int
     outage_s: float
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerAccount, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., script: _Optional[str] = ..., total_steps: _Optional[int] = ..., outage_s: _Optional[float] = ...) -> None: ...
+    loop: MicroBatchReport
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerAccount, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., script: _Optional[str] = ..., total_steps: _Optional[int] = ..., outage_s: _Optional[float] = ..., loop: _Optional[_Union[MicroBatchReport, _Mapping]] = ...) -> None: ...
 
 class WorkerAccount(_message.Message):
-    __slots__ = ("name", "incarnation", "current", "earlier", "loss", "joined_s", "advanced_s")
+    __slots__ = ("name", "incarnation", "current", "earlier", "loss", "advanced_s")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     EARLIER_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
-    JOINED_S_FIELD_NUMBER: _ClassVar[int]
     ADVANCED_S_FIELD_NUMBER: _ClassVar[int]
     name: str
     incarnation: bytes
     current: WorkReport
     earlier: WorkReport
     loss: float
-    joined_s: float
     advanced_s: float
-    def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., current: _Optional[_Union[WorkReport, _Mapping]] = ..., earlier: _Optional[_Union[WorkReport, _Mapping]] = ..., loss: _Optional[float] = ..., joined_s: _Optional[float] = ..., advanced_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., current: _Optional[_Union[WorkReport, _Mapping]] = ..., earlier: _Optional[_Union[WorkReport, _Mapping]] = ..., loss: _Optional[float] = ..., advanced_s: _Optional[float] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
     __slots__ = ("format", "run", "name", "worker_id", "slot", "contributions", "sent", "included", "deferred", "bytes_up", "bytes_down", "step_offset")

@@ -1,47 +1,33 @@
-"""Tests of the line at which `LoopEndWatcher` finds that a script's training has ended."""
+"""Tests of the line from which `TrainingLoops` finds that a script's training has ended."""
 
 from __future__ import annotations
 
 import math
 import runpy
-import sys
 import textwrap
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from loscar._attach.loop_end import LoopEndWatcher, current_stack
-
-
-@pytest.fixture(autouse=True)
-def no_other_tracer() -> Iterator[None]:
-    tracer = sys.gettrace()
-    sys.settrace(None)
-    yield
-    sys.settrace(tracer)
+from loscar._attach.loop_end import TrainingLoops, current_stack
 
 
 def run(source: str, directory: Path, started_at: float = math.inf) -> str:
     """Run a script, and return its events: `s` for an optimizer step, `w` for a save and `|` for the detected end."""
     events: list[str] = []
-    watcher = LoopEndWatcher(lambda: events.append("|"), [current_stack()], started_at)
+    loops = TrainingLoops([current_stack()], started_at)
 
     def step() -> None:
-        watcher.stop()
         events.append("s")
-        watcher.record_step()
-        watcher.start()
+        loops.record_step()
+
+    def save() -> None:
+        events.append("w" if loops.may_step_again() else "|w")
 
     script = directory / "script.py"
     script.write_text(textwrap.dedent(source))
-    try:
-        names = {"optimizer": SimpleNamespace(step=step), "save": lambda *_: events.append("w"), "tqdm": iter}
-        runpy.run_path(str(script), names)
-    finally:
-        watcher.stop()
-    assert sys.gettrace() is None
+    runpy.run_path(str(script), {"optimizer": SimpleNamespace(step=step), "save": save, "tqdm": iter})
     return "".join(events)
 
 
@@ -107,6 +93,15 @@ SCRIPTS = {
         "n = 3\nfor epoch in range(n):\n    optimizer.step()\n    n = 1\n    save()\nsave()",
         "swswsw|w",
     ),
+    "phases of an epoch": (
+        "for epoch in range(2):\n    for phase in ('train', 'val'):\n        if phase == 'train': optimizer.step()\n"
+        "        save()",
+        "swwsw|w",
+    ),
+    "bound with a side effect": (
+        "def count():\n    save()\n    return 1\nfor n in range(count()):\n    optimizer.step()\n    save()\nsave()",
+        "wsw|w",
+    ),
     "exception": (
         "try:\n    for _ in 'ab':\n        optimizer.step()\n        1 / 0\nexcept ZeroDivisionError:\n    save()",
         "sw",
@@ -123,8 +118,3 @@ def test_end_is_found_after_the_last_step_and_before_the_script_uses_the_model(
 
 def test_source_that_has_changed_since_the_start_is_not_trusted(tmp_path: Path) -> None:
     assert run(SCRIPTS["loop over data"][0], tmp_path, started_at=0.0) == "ssw"
-
-
-def test_loop_that_is_certain_to_repeat_is_not_traced(tmp_path: Path) -> None:
-    source = "import sys\nfor n in range(3):\n    optimizer.step()\n    assert n == 2 or sys.gettrace() is None"
-    assert run(source, tmp_path) == "sss|"

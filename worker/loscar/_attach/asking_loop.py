@@ -8,23 +8,20 @@ from __future__ import annotations
 
 import logging
 import sys
-import traceback
+from collections import Counter
 from contextlib import ExitStack
-from types import CodeType, FrameType
 
 from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import count_samples, has_tensors
 from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
-from loscar._attach.loop_end import find_skipped_counter, is_in_loop_around, loop_variables
-from loscar._attach.output_replay import CallSite
-from loscar._attach.skipped_schedulers import SkippedSchedulers
+from loscar._attach.output_replay import CallSite, OutputReplay
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
 log = logging.getLogger("loscar.worker")
 
-PARTIAL_REMEDY = "put only the forward and the backward pass under `if loscar.should_compute():`"
+MAX_SCHEDULER_LAG = 3
 
 MAX_LONG_STEPS = 3
 """Number of computed steps in a row without an optimizer step at which the loop is refused. A NaN may cause one."""
@@ -49,30 +46,34 @@ class AskingLoop(ScriptLoop):
         self._backward_calls_per_pass = sys.maxsize
         self._has_own_pass = True  # In the current step.
         self._num_long_steps = 0
-        self._checked_lines: set[tuple[CodeType, int]] = set()
-        self._skipped_schedulers = SkippedSchedulers(
-            self._schedulers,
-            patches,
-            self._is_in_body,
-            lambda: self.refuse("its body steps a scheduler only in some steps", PARTIAL_REMEDY),
-        )
+        self._counts = {s: s.last_epoch for s in self._schedulers if hasattr(s, "last_epoch")}
+        self._advances: Counter[tuple[object, bool]] = Counter()  # By scheduler, and whether the step was computed.
+        self._num_steps: Counter[bool] = Counter()
+        parameters = session.internals.flat_model.parameters
+        calls = OutputReplay(parameters, bool, bool, bool, self.random_numbers, on_call=self._on_read)
+        calls.is_suspended = True  # It replays nothing, and only shows when the script evaluates its model.
+        patches.callback(calls.close)
         patches.callback(self.use_script_random_numbers)
 
     @property
     def _per_step(self) -> int:
         return self._questions_per_step
 
-    def should_compute(self, batch: object, caller: FrameType) -> bool:
+    def should_compute(self, batch: object) -> bool:
         """Begin the next micro-batch, and return whether it is this worker's."""
         self.use_script_random_numbers()
+        self._may_have_ended = False
         if self._num_backward_calls:
             self._backward_calls_per_pass = min(self._backward_calls_per_pass, self._num_backward_calls)
         self._num_backward_calls = 0
         if not self._index:
             self._end_step()
         data = self._history.loaded_batch if batch is None else batch
-        data = data if has_tensors(data) else loop_variables(caller)
-        self._check_call(caller, data)
+        if not self.num_passes and not has_tensors(data):
+            log.warning(
+                "should_compute() sees no batch, so the machines cannot check their data. If the script loads a batch "
+                "only after that call, they all train the same ones. Load it first, and call should_compute(batch)"
+            )
         self._decide(data, count_samples(data))
         if self._index == self._per_step:
             self._step += 1
@@ -80,7 +81,7 @@ class AskingLoop(ScriptLoop):
         self.is_skipping = not self._weight
         if self._weight:
             self.has_run_model = self._has_own_pass = True
-            self._own_generators.enter_context(self._random_numbers)
+            self._own_generators.enter_context(self.random_numbers)
         else:
             self.after_step()
         return self._weight > 0
@@ -89,35 +90,24 @@ class AskingLoop(ScriptLoop):
         """Give the script its random numbers back, because code that every machine runs may follow."""
         self._own_generators.close()
 
-    def _check_call(self, caller: FrameType, data: object) -> None:
-        if (caller.f_code, caller.f_lineno) in self._checked_lines:
-            return
-        self._checked_lines.add((caller.f_code, caller.f_lineno))
-        if (counter := find_skipped_counter(caller)) is not None:
-            reason = f"its `continue` also skips the increment of `{counter}`, which would then differ between machines"
-            self.refuse(reason, PARTIAL_REMEDY)
-        if not has_tensors(data):
-            log.warning(
-                "should_compute() sees no batch, so the machines cannot check their data. If the script loads a batch "
-                "only after that call, they all train the same ones. Load it first, and call should_compute(batch)"
-            )
-
-    def _is_in_body(self) -> bool:
-        """Return whether the caller runs inside the loop that asks."""
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-        question = self._history.last_question
-        return question is not None and any(is_in_loop_around(frame, question) for frame in frames)
+    def _check_schedulers(self) -> None:
+        """Refuse a scheduler that advances in most computed steps, and in no skipped ones."""
+        self._num_steps[self._has_own_pass] += 1
+        for scheduler, count in self._counts.items():
+            self._advances[scheduler, self._has_own_pass] += scheduler.last_epoch != count
+            self._counts[scheduler] = scheduler.last_epoch
+            follows_steps = 2 * self._advances[scheduler, True] > self._num_steps[True]
+            if follows_steps and not self._advances[scheduler, False] and self._num_steps[False] >= MAX_SCHEDULER_LAG:
+                self.refuse(f"its {type(scheduler).__name__} falls behind in the steps that this machine skips")
 
     def _end_step(self) -> None:
         """Do what the loop has left out in the step that has just ended, and check that it had the expected length."""
         has_updated = self.num_passes - self._passes_at_update < self._per_step
         if self._has_own_pass:
             self._num_long_steps = 0 if has_updated else self._num_long_steps + 1
-            self._skipped_schedulers.on_computed_step()
         elif not has_updated:
             self._session.internals.step_counter.count_skipped_step()
-            if self._splitter is not None and self._splitter.takes_whole_steps:
-                self._skipped_schedulers.on_skipped_step()
+        self._check_schedulers()
         self._has_own_pass = False
         if self._num_long_steps >= MAX_LONG_STEPS:
             self.refuse(
@@ -135,21 +125,19 @@ class AskingLoop(ScriptLoop):
         self._num_backward_calls += 1
         if self._num_backward_calls >= self._backward_calls_per_pass:
             self.use_script_random_numbers()
-        self._watch_for_end()  # The last micro-batches may not make up a step.
+        self._may_have_ended = True  # The last micro-batches may not make up a step.
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
         """Allow it, because the whole step belongs to one worker."""
         if self.num_passes:
             self.use_script_random_numbers()
-            self._own_generators.enter_context(self._random_numbers)
+            self._own_generators.enter_context(self.random_numbers)
         self._num_backward_calls -= 1  # The number of repetitions varies.
 
     def on_step(self, optimizer: Optimizer) -> bool:
         splitter = self.splitter
         if splitter is not None and not self._weight:  # The loop takes its optimizer steps also if it skips a pass.
             splitter.takes_whole_steps = False
-        if splitter is not None and splitter.takes_whole_steps and self._index and self._skipped_schedulers.is_needed:
-            self.refuse("its steps differ in length, so the skipped steps of its scheduler are unknown", PARTIAL_REMEDY)
         was_first_step = self.is_first_step
         applies = super().on_step(optimizer)
         self._step += was_first_step

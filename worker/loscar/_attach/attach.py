@@ -1,7 +1,7 @@
 """Implements `loscar.attach`, which makes a training loop join a run without any change to the loop.
 
 A global optimizer hook finds the model just before the first optimizer step and joins with it. From then on, each
-optimizer step counts as a local step.
+optimizer step counts as a local step. A trainer gets its callback, which joins before the first pass.
 """
 
 from __future__ import annotations
@@ -9,22 +9,25 @@ from __future__ import annotations
 import gc
 import logging
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from functools import partial
-from types import TracebackType
+from importlib import import_module
+from types import ModuleType, TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+import wrapt
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
-from loscar._attach.deferred_session import DeferredSession
+from loscar._attach.deferred_session import DeferredSession, attached_blocks
+from loscar._attach.local_state import find_saved_position
 from loscar._attach.loop import POSITION_KEY
-from loscar._attach.loop_gate import LoopGate
+from loscar._attach.loop_gate import LoopFactory, LoopGate
 from loscar._attach.model_discovery import (
     find_model,
     has_stepped,
@@ -36,7 +39,7 @@ from loscar._attach.model_discovery import (
 )
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import no_optimizer_step_error
-from loscar._attach.trainer_loops import is_tuning, separate_trainer_checkpoints
+from loscar._attach.trainer_loops import is_tuning
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import parameters_of
@@ -48,8 +51,12 @@ from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
 
-DRAIN_TIMEOUT_S = 20.0
-"""Seconds for which a script that ends early sends its remaining progress. Kubernetes kills a process after 30."""
+TRAINERS = {
+    "transformers.trainer": ("train", "loscar.integrations.huggingface"),
+    "lightning.pytorch.trainer.trainer": ("fit", "loscar._attach.lightning_hooks"),
+    "pytorch_lightning.trainer.trainer": ("fit", "loscar._attach.lightning_hooks"),
+}
+"""For each module with a class `Trainer`, its training method and the module whose `install` adds the callback."""
 
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 """Optimizers whose models have joined from this process. Optimizers that joined together map to the same object."""
@@ -87,6 +94,7 @@ class AttachContext(DeferredSession):
         self._schedule: ScheduleCutOffCheck | None = None
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
+        self._num_late_steps = 0
         self._patches = Patches()
 
     @property
@@ -101,6 +109,10 @@ class AttachContext(DeferredSession):
         record_optimizer_order(self._patches)
         self._batches.observe(observing=True)
         self._gate = LoopGate()
+        attached_blocks.append(self)
+        self._patches.callback(attached_blocks.remove, self)
+        for name in TRAINERS:
+            wrapt.register_post_import_hook(partial(_patch_trainer, self._patches), name)
         return self
 
     def __exit__(
@@ -108,28 +120,40 @@ class AttachContext(DeferredSession):
     ) -> bool:
         self._patches.close()
         self._batches.observe(observing=False)
-        self._close_gate(error)
         run_finished = exc_type is RunFinishedExit
         if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
             self.send_remaining_progress()
+        self.exit_session(None if run_finished else error)
         if self.session is None and error is None:
             raise no_optimizer_step_error()
-        self._exit_session(None if run_finished else error)
         return run_finished
 
-    def send_remaining_progress(self) -> None:
-        """Send the training that no round has collected yet before the script ends early, if its weights are finite."""
-        session = self.session
-        if session is None or session.finished or session.closed or session.internals.ranks is not None:
-            return
-        servers = session.internals.servers
-        assert servers is not None
-        with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
-            is_finite = all(values.sum(dtype=torch.float32).isfinite() for values in servers.flat_model.storages)
-            if is_finite and session.status.connected:
-                servers.primary_connection.request_heartbeat()  # It reports the last micro-batches.
-                if not session.drain(DRAIN_TIMEOUT_S):
-                    log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
+    def join_trainer(
+        self, model: torch.nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
+    ) -> None:
+        """Join now, unless only the first optimizer step can show the model or the kind of its loop."""
+        trains_model = not set(map(id, model.parameters())).isdisjoint(map(id, parameters_of(optimizer)))
+        if make_loop is not None and trains_model and not any(map(is_lazy, model.parameters())):
+            self._find_model_and_join(optimizer, metadata, make_loop)
+
+    def finish_training(self) -> None:
+        if self._schedule is not None and self.finished and not self.has_training_ended:
+            self._schedule.warn_if_cut_off()
+        super().finish_training()
+
+    def on_signal(self) -> None:
+        if self._gate is not None:
+            self._gate.history.is_interrupted = True
+
+    def _train_alone(self, session: Session) -> None:
+        """Leave the finished run, whose model a further training must be free to change."""
+        self._num_late_steps += 1
+        session.close()
+        if self._num_late_steps == 2:  # A single step may be the unused last one of the loop.
+            log.warning(
+                "the script trains again after the end of the run, and each machine does that alone. Launch one run "
+                "for each model. If plain loops train one model in stages, give --steps for all stages together"
+            )
 
     def _before_step(self, optimizer: Optimizer) -> None:
         self._batches.before_step(optimizer)
@@ -142,6 +166,10 @@ class AttachContext(DeferredSession):
                 after_backward(partial(self._join_after_step, optimizer))
             else:
                 self._find_model_and_join(optimizer)
+            return
+        if self.has_training_ended:
+            if optimizer not in self._last_step_of:  # Otherwise it completes the last step.
+                self._train_alone(self.session)
             return
         step_counter = self.session.internals.step_counter
         if optimizer is not step_counter.optimizer and optimizer not in self._unrelated:
@@ -163,7 +191,9 @@ class AttachContext(DeferredSession):
         if self.session is None:
             self._find_model_and_join(optimizer).internals.step_counter.on_optimizer_step(optimizer)
 
-    def _start_gate_if_needed(self, session: Session, optimizer: Optimizer) -> None:
+    def _start_gate_if_needed(
+        self, session: Session, optimizer: Optimizer, make_loop: LoopFactory | None = None
+    ) -> None:
         """Begin to skip passes if the run splits the script's work or has finished."""
         if self._gate is None:
             if session.finished:
@@ -172,7 +202,7 @@ class AttachContext(DeferredSession):
         elif self._gate.loop is not None:
             return
         elif session.status.splits_work:
-            self._gate.start(session, optimizer)
+            self._gate.start(session, optimizer, None if session.finished else make_loop)
         else:
             self._close_gate()  # Training runs without any patches until the run has finished.
 
@@ -204,19 +234,24 @@ class AttachContext(DeferredSession):
         self._last_step_of.pop(optimizer)
         session.register_optimizer(optimizer)
 
-    def _find_model_and_join(self, optimizer: Optimizer) -> Session:
+    def _find_model_and_join(
+        self, optimizer: Optimizer, metadata: Mapping[str, Any] | None = None, make_loop: LoopFactory | None = None
+    ) -> Session:
         gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
         with single_search(torch.nn.Module, Optimizer, LRScheduler, Session, *_tokenizer_classes()):
-            return self._join_with_live_objects(optimizer)
+            return self._join_with_live_objects(optimizer, {**self._script_metadata(), **(metadata or {})}, make_loop)
 
-    def _join_with_live_objects(self, optimizer: Optimizer) -> Session:
+    def _join_with_live_objects(
+        self, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
+    ) -> Session:
         """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
         others = _group_with_live_optimizers(optimizer)
         if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(
                 "start the script without `loscar join`, or remove the script's own call to join the run"
             )
-        separate_trainer_checkpoints(self._options.get("name"))
+        if make_loop is None and (position := find_saved_position(optimizer)):
+            optimizer.param_groups[0].setdefault(POSITION_KEY, position)
         # A GAN's critic may be frozen while the generator takes the first step.
         frozen = [p for other in others if not trainable_parameters(other) for p in parameters_of(other)]
         for p in frozen:
@@ -226,21 +261,21 @@ class AttachContext(DeferredSession):
             is_resumed = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
             tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()] if is_resumed else []
             own_checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
-            session = self._join(model, self._script_metadata(), optimizer=optimizer, state_dict=self._initial_state)
+            session = self._join(model, metadata, optimizer=optimizer)
             session.__enter__()
         finally:
             for p in frozen:
                 p.requires_grad_(False)
         log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
-        session.internals.step_counter.began_within_step = True
+        session.internals.step_counter.began_within_step = make_loop is None
         servers = session.internals.servers
         # In a run that splits the work, the batches must be equal, and a worker may finish before the last step.
         if servers is not None and not servers.status.splits_work:
             self._batches.on_join(servers)
             self._schedule = ScheduleCutOffCheck()
         self._on_join(session)
-        self._start_gate_if_needed(session, optimizer)
-        splitter = None if self._gate is None or self._gate.loop is None else self._gate.loop.splitter
+        self._start_gate_if_needed(session, optimizer, make_loop)
+        splitter = self.loop.splitter if self.loop else None
         if own_checkpoint and splitter is not None and splitter.try_take_lead():
             log.info("continuing from the script's own checkpoint, because the server has no later one")
             for tensor, values in own_checkpoint:  # Joining has replaced them by the older global model.
@@ -253,6 +288,17 @@ class AttachContext(DeferredSession):
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
         tokenizers = [tokenizer for cls in _tokenizer_classes() for tokenizer in live_instances(cls)]
         return dataset_metadata(self._gate and self._gate.latest_dataset) | tokenizer_metadata(tokenizers)
+
+
+def _patch_trainer(patches: Patches, module: ModuleType) -> None:
+    method, integration = TRAINERS[module.__name__]
+
+    def train(original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        import_module(integration).install(trainer, module)
+        return original(trainer, *args, **kwargs)
+
+    if not patches.is_closed:
+        patches.replace(module.Trainer, method, train)
 
 
 def _tokenizer_classes() -> list[type[Any]]:
@@ -285,6 +331,7 @@ def attach(
 
     Use this for a library whose training loop you cannot change. The model joins just before the first optimizer step,
     together with the models of all other optimizers that exist by then. Each optimizer step counts as a local step.
+    The trainers of Transformers and Lightning get a `LoscarCallback`, unless they have one.
 
     If the server was started with `--steps` or `--split-work`, this worker computes only the micro-batches that the
     server assigns to it (docs/guides/split-work.md).

@@ -10,11 +10,14 @@ In a run that splits the script's work, the batches must be equal instead. `Batc
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import islice
+from typing import NamedTuple
+from zlib import crc32
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -62,7 +65,7 @@ class BatchFingerprinter:
         if self._num_first_step_inputs is None:
             self._num_first_step_inputs = len(self._inputs)
             self._gradient = _digest_gradient(optimizer)
-            self.observe(observing=False)
+            self.observe(observing=servers is not None)  # A trainer joins before its first step.
         elif servers is not None and servers.stats.steps > self._steps_at_join:
             first = self._inputs[: self._num_first_step_inputs]
             second = self._inputs[self._num_first_step_inputs :]
@@ -112,6 +115,25 @@ class BatchHasher:
                 summary = _digest(_sample(tensor, MAX_HASHED_FLOATS).bfloat16() for tensor in tensors)
             return int.from_bytes(summary[:4], "little") if tensors else 0
         return 0
+
+
+class SampleSelection(NamedTuple):
+    """The samples of a `DataLoader`'s batch: their indices, the size of their dataset, and how to load them again."""
+
+    indices: object
+    dataset_size: int
+    load: Callable[[object], object]
+
+    def digest(self) -> int:
+        """Return a 32-bit hash of the indices, or 0 if a sampler yields something else than numbers."""
+        with suppress(TypeError, ValueError, OverflowError):
+            return crc32(np.asarray(self.indices, "<i8").tobytes()) or 1
+        return 0
+
+
+def digest_weights(optimizer: Optimizer) -> str:
+    trained = [p for p in parameters_of(optimizer) if p.requires_grad and not p.is_sparse]
+    return _digest(map(_sample, trained[-MAX_HASHED_TENSORS:])).hex()
 
 
 def has_tensors(data: object) -> bool:

@@ -9,7 +9,10 @@ The training thread owns these objects.
 
 from __future__ import annotations
 
+import functools
 import logging
+import sys
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,7 +23,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from loscar._attach.loop_end import Line, LoopEndWatcher
+from loscar._attach.batch_fingerprint import SampleSelection, has_tensors
+from loscar._attach.file_guard import MODEL_WRITERS, FileGuard
+from loscar._attach.local_state import state_root
+from loscar._attach.loop_end import Line, TrainingLoops
 from loscar._attach.model_discovery import has_stepped, live_instances
 from loscar._attach.output_replay import CallSite
 from loscar._attach.script_settings import describe_script, scheduled_steps
@@ -30,6 +36,8 @@ from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
+from loscar_core.data.micro_batches import behind_run_error
+from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")
 
@@ -38,6 +46,9 @@ POSITION_KEY = "loscar_position"
 
 ESTIMATE_INTERVAL_STEPS = 16
 """Steps between two estimates of the script's length, after the first ones."""
+
+MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "named_modules", "train", "_apply"
+"""The methods of `nn.Module` with which scripts save, replace, search, evaluate, cast or move their trained model."""
 
 RunBackward = Callable[[float], None]
 """Runs the script's backward call, with the loss multiplied by the given factor."""
@@ -53,8 +64,9 @@ class ScriptHistory:
         backward_sites: The backward calls since the last optimizer step that no loop has accounted for.
         num_omitted_steps: Number of steps before joining, which a gradient scaler has omitted because of overflows.
         num_questions: Number of calls of `should_compute`.
-        last_question: The line of the latest such call.
         loaded_batch: What a `DataLoader` has yielded since the last pass began, or None.
+        loaded_samples: The samples of that batch, or None if they are unknown.
+        is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
         loader_position: The index of a `DataLoader`'s latest batch and its number of batches, or None if unknown.
     """
 
@@ -63,8 +75,9 @@ class ScriptHistory:
     backward_sites: list[CallSite] = field(default_factory=list)
     num_omitted_steps: int = 0
     num_questions: int = 0
-    last_question: Line | None = None
     loaded_batch: object = None
+    loaded_samples: SampleSelection | None = None
+    is_interrupted: bool = False
     loader_position: tuple[int, int] | None = None
 
 
@@ -79,6 +92,8 @@ class Loop:
         is_skipping: Whether the latest pass was skipped in a way that may make the script fail.
         is_first_step: Whether the current step began before joining, so that all of its passes are computed.
         has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
+        has_ended: Whether the script's training has ended. Nothing is skipped or patched afterward.
+        random_numbers: The generators for code that only some machines run.
         skip_note: What to tell the user about an exception while `is_skipping` is true.
     """
 
@@ -89,6 +104,7 @@ class Loop:
         self.is_skipping = False
         self.is_first_step = True
         self.has_run_model = True
+        self.has_ended = False
         self._session = session
         self._optimizer = optimizer
         self._patches = patches
@@ -102,14 +118,26 @@ class Loop:
         self._num_computed = 0  # Since the last update.
         self._applies_update = False
         self._num_steps_after_end = 0
-        self._last_allowed_step = -1  # A step that may follow the script's own end of the run, and is skipped.
         device = session.internals.flat_model.parameters[0].device
-        self._random_numbers = OwnRandomNumbers((torch.initial_seed() + 1 + session.slot) % (1 << 32), device)
+        self.random_numbers = OwnRandomNumbers((torch.initial_seed() + 1 + session.slot) % (1 << 32), device)
 
     @property
     def splitter(self) -> WorkSplitter | None:
         """The object that assigns passes, or None if there is nothing left to train."""
-        return None if self._session.finished else self._splitter
+        return None if self._session.finished or self.has_ended else self._splitter
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the script still skips forward to the run, so that the model does not belong to its step."""
+        return not self.has_ended and self._splitter is not None and self._splitter.is_behind(self._steps_taken)
+
+    @property
+    def _steps_taken(self) -> int:
+        return self._step
+
+    @property
+    def _learning_rate(self) -> float:
+        return 0.0
 
     @property
     def _has_new_passes(self) -> bool:
@@ -124,6 +152,10 @@ class Loop:
         if any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in self._schedulers):
             raise cannot_split_error(
                 "ReduceLROnPlateau would choose different learning rates on different machines", "use a fixed schedule"
+            )
+        if any(type(other).__module__.startswith("opacus.") for other in live_instances(Optimizer)):
+            raise ConfigError(
+                "Opacus is not supported, because each machine would count only a part of the privacy cost"
             )
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         description = describe_script(self._optimizer, self._schedulers, settings, has_begun=has_begun)
@@ -148,18 +180,16 @@ class Loop:
 
     def _decide(self, data: object, num_samples: int) -> None:
         """Begin the next pass of the current step, and set `_weight`. `MicroBatch` describes the arguments."""
-        batch = MicroBatch(self._step, self._index, self._per_step, data, num_samples)
+        samples = None
+        if has_tensors(self._history.loaded_batch):  # The model's inputs may contain noise, or an encoder's results.
+            data, samples = self._history.loaded_batch, self._history.loaded_samples
+        batch = MicroBatch(self._step, self._index, self._per_step, data, num_samples, samples, self._learning_rate)
         self._index += 1
         self.num_passes += 1
         self._history.loaded_batch = None
-        if self._splitter is not None and self._splitter.has_ended_run and batch.step != self._last_allowed_step:
-            raise self._late_training_error()
         splitter = self.splitter
         self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
         self._num_computed += self._weight > 0
-
-    def _late_training_error(self) -> Exception:
-        return cannot_split_error("it starts a second training, and a run covers only one", "train once for each run")
 
     def on_backward(self, run: RunBackward, site: CallSite) -> None:
         """Run or skip a backward call that is part of no other one, and of no forward pass."""
@@ -175,42 +205,51 @@ class Loop:
         A step without a computed pass is omitted. With a zero gradient, it would move the weights by their momentum
         and decay, and some optimizers would take it for convergence.
         """
+        if self._splitter is not None:
+            self._splitter.local_state.register(optimizer)
         if self.is_first_step or self._has_new_passes:
             splitter = self.splitter
             if splitter is not None and self.is_first_step:
-                self._num_computed = splitter.record_first_step(self._step, self._per_step, self._count_first_passes())
+                self._num_computed = splitter.record_first_step(self._step, self._per_step)
             self._applies_update = splitter is not None and self._num_computed > 0
             if splitter is not None:
                 splitter.on_update(applies=self._applies_update)
-            elif self._splitter is not None and not self._splitter.has_ended_run:
+            elif self._splitter is not None and not self.is_behind:
                 self._num_steps_after_end += 1
-        elif self._history.backward_sites:  # Otherwise it uses the same gradients as the previous optimizer.
-            if self._splitter is not None and self._splitter.has_ended_run:
-                raise self._late_training_error()
-            if self.num_passes and not self._applies_update:
-                self.refuse("it trains on a batch that the run has not assigned", "train all batches in the same way")
+        elif self._history.backward_sites and self.num_passes and not self._applies_update:
+            self.refuse("it trains on a batch that the run has not assigned", "train all batches in the same way")
         self.is_first_step = False
         self._passes_at_update = self.num_passes
         self._num_computed = 0
         self._history.backward_sites.clear()
         return self._applies_update
 
-    def _count_first_passes(self) -> int:
-        """Return the number of passes that the script has computed before joining."""
-        return self._per_step
-
     def after_step(self) -> None:
         """Prepare for the end of the script's training, which may follow any step."""
 
+    def on_interrupt(self) -> None:
+        if self.splitter is not None:
+            self.splitter.on_interrupt()
+
     def on_script_end(self) -> None:
-        """Warn if the script, which has ended normally, has skipped steps or may have saved an earlier model."""
-        if self._num_steps_after_end:
-            log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
+        """End the training of a script that is about to exit normally."""
+        self.finish()
 
     def finish(self) -> None:
-        """Wait for the run's final model, because the script's loop has ended."""
+        """Wait for the run's final model, because the script's loop has ended, and leave the script alone."""
+        if self.has_ended:
+            return
         if self.splitter is not None:
             self.splitter.finish()
+        if self._num_steps_after_end:
+            log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
+        self.has_ended = True
+        self.is_skipping = self._session.internals.step_counter.is_step_skipped = False
+        self._patches.close()
+
+    def close(self) -> None:
+        if self._splitter is not None and self._session.finished:
+            self._splitter.local_state.remove()
 
 
 def _is_dropout(module: nn.Module) -> bool:
@@ -231,11 +270,11 @@ class ScriptLoop(Loop):
         super().__init__(session, optimizer, patches, history)
         self._first_step = 0
         self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
-        self._is_saving = False
+        self._may_have_ended = False  # Whether the script is between two passes.
+        self._has_epochs_left = False  # At the last skipped step.
+        self._files: FileGuard | None = None
         self._run_id = session.status.run_id
-        self._scheduler_offsets: dict[LRScheduler, int] = {}
-        self._end_watcher = LoopEndWatcher(self.finish, history.setup_stacks, history.started_at)
-        patches.callback(self._end_watcher.stop)
+        self._loops = TrainingLoops(history.setup_stacks, history.started_at)
 
     def _start_at_saved_position(self) -> WorkSplitter:
         """Start splitting at the step that the optimizer's loaded state shows, or else at the script's first step."""
@@ -246,12 +285,17 @@ class ScriptLoop(Loop):
                 "start the script from its first step, from which it will skip forward",
             )
         first_step = self._first_step = int(position) if run_id == self._run_id else 0
-        splitter = self._start_splitting(first_step, {})
+        self._loops.record_step()
+        epochs = None if first_step else self._loops.outermost_range()
+        splitter = self._start_splitting(first_step, {"the loop": epochs} if epochs else {})
         self._step = first_step + self._history.num_omitted_steps
-        counting = (scheduler for scheduler in self._schedulers if hasattr(scheduler, "last_epoch"))
-        self._scheduler_offsets = {scheduler: scheduler.last_epoch - self._step for scheduler in counting}
-        for name in ("state_dict", "__getstate__"):
-            self._patches.replace(nn.Module, name, self._on_save)
+        if splitter.local_state.created_at is not None:
+            period = splitter.local_state.created_at, self._history.started_at
+            self._files = FileGuard(period, state_root(), lambda: self.is_behind)
+        for name in MODEL_READERS:
+            self._watch_reads(name)
+        for owner, name in MODEL_WRITERS:
+            self._patches.replace(owner, name, self._on_write)
         self._patches.callback(self._optimizer.register_state_dict_post_hook(self._add_position).remove)
         return splitter
 
@@ -259,92 +303,119 @@ class ScriptLoop(Loop):
         # In the optimizer itself, a changing value would make `torch.compile` compile every step again.
         state_dict["param_groups"][0][POSITION_KEY] = f"{self._run_id}:{self._step}"
 
+    @property
+    def _learning_rate(self) -> float:
+        rates = (group.get("lr") for group in self._optimizer.param_groups)
+        return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
+
     def _decide(self, data: object, num_samples: int) -> None:
-        self._end_watcher.stop()
+        self._may_have_ended = False
+        if self._files is not None:
+            self._files.restore()
+            if self._first_step and not self.is_behind:  # The script's own checkpoint has its earlier results.
+                self._files.close()
         splitter = self.splitter
-        if splitter is not None and not self.num_passes:
-            # Only a scheduler that has followed the first step counts steps. The others count epochs.
-            offsets = self._scheduler_offsets.items()
-            following = ((s, offset) for s, offset in offsets if s.last_epoch - self._step == offset)
-            totals = ((scheduled_steps(scheduler) or offset) - offset for scheduler, offset in following)
-            splitter.total_steps = splitter.total_steps or max([0, *totals])
         if splitter is not None and 0 < splitter.total_steps <= self._step:
             log.info("the script takes more than %d steps, so the run continues until it ends", splitter.total_steps)
             splitter.total_steps = 0
         super()._decide(data, num_samples)
 
     def on_step(self, optimizer: Optimizer) -> bool:
-        self._end_watcher.stop()
+        self._may_have_ended = False
+        if self._splitter is not None:
+            self._loops.record_step()
+            self._has_epochs_left = self.is_behind and self._loops.has_epochs_left()
         if self.splitter is not None:
-            self._end_watcher.record_step()
             self._estimate_total_steps()
         return super().on_step(optimizer)
 
     def _estimate_total_steps(self) -> None:
-        """Extrapolate the number of steps from the positions of the script's loops, for the run's status only."""
+        """Extrapolate the number of steps from the script's loops, or else its schedule. It never ends the run."""
         assert self._session.internals.servers is not None
         work = self._session.internals.servers.stats.work
         steps = (work.position or 0) - self._first_step
         if steps > 0 and (steps < ESTIMATE_INTERVAL_STEPS or steps % ESTIMATE_INTERVAL_STEPS == 0):
-            fraction = self._end_watcher.completed_fraction(self._history.loader_position)
-            work.total_steps = self._first_step + round(steps / fraction) if fraction else 0
-
-    def _watch_for_end(self) -> None:
-        # With --steps, the user has said that the script goes on, for example with a second loop.
-        if self.splitter is not None and self._step >= (self.splitter.expected_steps or 0):
-            self._end_watcher.start()
+            fraction = self._loops.completed_fraction(self._history.loader_position)
+            per_step = (s for s in self._schedulers if 2 * getattr(s, "last_epoch", 0) >= self._step)
+            lengths = (length for length in map(scheduled_steps, per_step) if length and length >= self._step)
+            work.total_steps = self._first_step + round(steps / fraction) if fraction else max(lengths, default=0)
 
     def after_step(self) -> None:
-        self._watch_for_end()
-        is_expected_end = self.splitter is not None and self._step == self.splitter.expected_steps
-        if is_expected_end and not self._end_watcher.can_watch:
-            self._finish_at_expected_step()
+        self._may_have_ended = True
+        if self.splitter is not None and self._step == self.splitter.expected_steps and not self._loops.has_source:
+            self.finish()
 
-    def _finish_at_expected_step(self) -> None:
+    def _watch_reads(self, name: str) -> None:
+        """Call `_on_read` before a method of any module. A function of `Patches` would break a compiled graph."""
+        method = getattr(nn.Module, name)
+
+        @functools.wraps(method)
+        def read(*args: Any, **kwargs: Any) -> Any:
+            # Most of these methods call themselves for each submodule.
+            if not torch.compiler.is_compiling() and self._may_have_ended and sys._getframe(1).f_code.co_name != name:
+                self._on_read(is_save=name in ("state_dict", "__getstate__"))
+            return method(*args, **kwargs)
+
+        setattr(nn.Module, name, read)
+        self._patches.callback(setattr, nn.Module, name, method)
+
+    def _on_read(self, *, is_save: bool = False) -> None:
+        """End the run before the script uses its model, if no optimizer step can follow."""
+        splitter = self._splitter
+        if splitter is None or not self._may_have_ended or self._history.is_interrupted:
+            return
+        # With --steps, the user has said that the script goes on, for example with a second loop.
+        if threading.get_ident() != self._patches.thread_id or self._step < (splitter.expected_steps or 0):
+            return
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
-        self._last_allowed_step = self._step
-        self.finish()
+        is_expected_end = is_save and self._step == splitter.expected_steps and not self._num_computed
+        if is_expected_end or not self._loops.may_step_again():
+            self.finish()
 
-    def _on_save(self, get_state: Callable[..., Any], module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        """End the run if the script saves its model at the expected last step, although its loop could continue."""
-        if self._is_saving:  # A submodule.
-            return get_state(module, *args, **kwargs)
-        trained_ids = set(map(id, self._session.internals.flat_model.parameters))
-        if not trained_ids.isdisjoint(map(id, module.parameters())):
-            splitter = self.splitter
-            if splitter is not None and self._step == splitter.total_steps and not self._num_computed:
-                self._end_watcher.stop()
-                self._finish_at_expected_step()
-            self._saved_at_step = None if self._session.finished else self._step
-        self._is_saving = True
-        try:
-            return get_state(module, *args, **kwargs)
-        finally:
-            self._is_saving = False
+    def _on_write(self, write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._on_read(is_save=True)
+        splitter = self.splitter
+        if splitter is not None and not self.is_behind:
+            splitter.local_state.record_position(self._optimizer, f"{self._run_id}:{self._step}")
+            if splitter.has_peers and self._saved_at_step is None:
+                log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
+            self._saved_at_step = self._step if splitter.has_peers else self._saved_at_step
+        return write(*args, **kwargs)
 
-    def _late_training_error(self) -> Exception:
-        return cannot_split_error(
-            f"it continues to train after the run has ended at step {self._step}, where the script left its loop "
-            "or saved its model for the expected last time",
-            "give the run --steps with the steps of all its loops; with `loscar server --resume`, that extends it",
-        )
+    def finish(self) -> None:
+        self._may_have_ended = False
+        if self._files is not None:
+            self._files.restore()
+        splitter = self.splitter
+        # The server refuses a loop that ends before the run's position, but cannot judge one that ends exactly there.
+        if splitter is not None and self.is_behind and self._has_epochs_left and self._step != splitter.expected_steps:
+            raise behind_run_error(f"has ended at step {self._step}")
+        super().finish()
+
+    def on_interrupt(self) -> None:
+        if self._files is not None:
+            self._files.restore()
+        super().on_interrupt()
 
     def on_script_end(self) -> None:
-        super().on_script_end()
-        splitter = self._splitter
-        if splitter is None:
-            return
-        if self._saved_at_step is not None and self._step - self._saved_at_step <= 1:
-            log.warning(
-                "the script has saved its model at step %d, before it was known that no training follows. That file "
-                "lacks the other workers' last updates; use the run's final model, and next time --steps %d",
-                self._saved_at_step,
-                self._saved_at_step,
-            )
-        elif self._step < (splitter.expected_steps or 0) and not self._session.finished:
+        splitter = self.splitter
+        if splitter is not None and self._step < (splitter.expected_steps or 0):
             log.warning(
                 "the script took %d steps, not %d, so it used its model before the run's final round; use the run's "
                 "final model, and next time omit --steps (`loscar server` then needs --split-work)",
                 self._step,
                 splitter.expected_steps,
             )
+        elif splitter is not None and splitter.has_peers:
+            is_recent = self._saved_at_step is not None and self._step - self._saved_at_step <= 1
+            log.warning(
+                "the end of the script's training was not visible before its exit, so its own results lack the other "
+                "workers' last updates. Use the run's final model, and next time %s",
+                f"--steps {self._saved_at_step}" if is_recent else "call model.eval() after the loop",
+            )
+        self.finish()
+
+    def close(self) -> None:
+        if self._files is not None:
+            self._files.close()
+        super().close()

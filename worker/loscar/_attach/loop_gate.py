@@ -5,26 +5,29 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, suppress
-from types import FrameType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch.amp import GradScaler
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.utils.data import IterableDataset, dataloader
 
 from loscar._attach.asking_loop import AskingLoop
+from loscar._attach.batch_fingerprint import SampleSelection
 from loscar._attach.batch_repeater import BatchRepeater, epoch_length
 from loscar._attach.loop import Loop, ScriptHistory, scale_losses
 from loscar._attach.loop_end import current_stack
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.output_replay import CallSite, call_site
 from loscar._attach.replayed_loop import ReplayedLoop
-from loscar._attach.trainer_loops import find_trainer_loop
+from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.work_splitting import cannot_split_error
+from loscar._torch.module_calls import iter_tensors
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import LoaderIterator, disable_dynamo, find_update_rule
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -35,6 +38,11 @@ log = logging.getLogger("loscar.worker")
 
 STEP_IN_BACKWARD = "its optimizer steps inside the backward pass", "step after the backward pass"
 """The reason and the remedy of a refusal."""
+
+MIN_PASSES_WITHOUT_OPTIMIZER = 4
+"""From this number of backward passes on, each power of two checks whether the script updates its weights by hand."""
+
+LoopFactory = Callable[[Session, Optimizer, Patches, ScriptHistory], Loop]
 
 _open_gates: list[LoopGate] = []
 
@@ -48,6 +56,18 @@ def _module_depth(site: CallSite) -> int:
     return sum(filename == torch.nn.modules.module.__file__ for filename, _ in site)
 
 
+def _iter_parameters(losses: object) -> Iterator[torch.Tensor]:
+    """Yield the parameters that a backward pass from `losses` would reach."""
+    nodes = [loss.grad_fn for loss in iter_tensors(losses) if loss.grad_fn is not None]
+    seen = set(nodes)
+    for node in nodes:
+        if isinstance(leaf := getattr(node, "variable", None), torch.nn.Parameter):
+            yield leaf
+        successors = [other for other, _ in node.next_functions if other is not None and other not in seen]
+        seen.update(successors)
+        nodes += successors
+
+
 class LoopGate:
     """Passes a script's backward calls and optimizer steps to the `Loop` that suits it.
 
@@ -59,12 +79,12 @@ class LoopGate:
         latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
     """
 
-    def __init__(self, *, watches_loaders: bool = True) -> None:
+    def __init__(self) -> None:
         self.loop: Loop | None = None
         self.latest_dataset: object = None
         self._repeater = BatchRepeater()
         self._session: Session | None = None
-        self._history = ScriptHistory([current_stack()])
+        self.history = ScriptHistory([current_stack()])
         self._patches = Patches()
         self._patched_rules: list[object] = []
         self._step_depth = sys.maxsize  # The `_module_depth` of the optimizer's steps.
@@ -75,18 +95,22 @@ class LoopGate:
         self._patches.replace(GradScaler, "step", self._on_scaler_step)
         self._patches.replace(GradScaler, "unscale_", self._on_unscale)
         self._patches.callback(register_module_parameter_registration_hook(self._on_new_parameter).remove)
-        if watches_loaders:
-            all_threads = Patches()  # A script may load its batches in the background.
-            all_threads.replace(LoaderIterator, "__next__", self._on_next_batch)
-            self._patches.callback(all_threads.close)
+        self._indices: WeakKeyDictionary[LoaderIterator, dict[int, object]] = WeakKeyDictionary()
+        self._probe: tuple[torch.Tensor, torch.Tensor] | None = None  # A parameter and its earlier norm.
+        self._has_new_parameters = False  # Since `start`.
+        all_threads = Patches()  # A script may load its batches in the background.
+        all_threads.replace(LoaderIterator, "__next__", self._on_next_batch)
+        all_threads.replace(LoaderIterator, "_next_index", self._on_next_indices)
+        self._patches.callback(all_threads.close)
         _open_gates.append(self)
 
     def _on_new_parameter(self, *_: object) -> None:
-        history = self._history
+        history = self.history
+        self._has_new_parameters |= self.loop is not None
         if len(history.setup_stacks) == 1 and self.loop is None and not history.backward_sites:
             history.setup_stacks.append(current_stack())
 
-    def start(self, session: Session, optimizer: Optimizer) -> None:
+    def start(self, session: Session, optimizer: Optimizer, make_loop: LoopFactory | None = None) -> None:
         """Begin to skip work. Call this before a step of `optimizer` or a trainer's first pass, in the training thread.
 
         Raises:
@@ -106,14 +130,11 @@ class LoopGate:
         if session.internals.ranks is not None:
             for ddp in live_instances(DistributedDataParallel):
                 ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
-        history = self._history
+        history = self.history
         self._step_depth = _module_depth(call_site())
         history.backward_sites[:] = [site for site in history.backward_sites if _module_depth(site) <= self._step_depth]
-        arguments = session, optimizer, self._patches, history
-        if history.num_questions and not session.finished:
-            self.loop = AskingLoop(*arguments)
-        else:
-            self.loop = find_trainer_loop(*arguments) or ReplayedLoop(*arguments)
+        make_loop = make_loop or (AskingLoop if history.num_questions and not session.finished else ReplayedLoop)
+        self.loop = make_loop(session, optimizer, self._patches, history)
         self._patch_step(optimizer)
         self._patches.before_step(self._patch_step)
         self._patches.after_step(self._after_step)
@@ -124,8 +145,8 @@ class LoopGate:
         self._patches.close()
         if self._session is not None:
             self._session.internals.step_counter.is_step_skipped = False
-        if self.loop is not None and error is None:
-            self.loop.on_script_end()
+        if self.loop is not None:
+            self.loop.close()
         self.explain(error)
 
     def explain(self, error: BaseException | None) -> None:
@@ -136,10 +157,17 @@ class LoopGate:
             with suppress(AttributeError):
                 error.__notes__ = [*getattr(error, "__notes__", ()), self.loop.skip_note]  # type: ignore[attr-defined]
 
-    def should_compute(self, batch: object, caller: FrameType) -> bool:
-        self._history.num_questions += 1
-        self._history.last_question = caller.f_code, caller.f_lineno
-        return self.loop.should_compute(batch, caller) if isinstance(self.loop, AskingLoop) else True
+    def should_compute(self, batch: object) -> bool:
+        self.history.num_questions += 1
+        return not isinstance(self.loop, AskingLoop) or self.loop.has_ended or self.loop.should_compute(batch)
+
+    def _on_next_indices(self, draw: Callable[[LoaderIterator], object], iterator: LoaderIterator) -> object:
+        indices = draw(iterator)
+        if isinstance(iterator._dataset, Sized) and not isinstance(iterator._dataset, IterableDataset):
+            pending = self._indices.setdefault(iterator, {})
+            pending[getattr(iterator, "_send_idx", iterator._num_yielded)] = indices  # Loader processes work ahead.
+            pending.pop(iterator._num_yielded - 1, None)
+        return indices
 
     def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: LoaderIterator) -> Any:
         self.latest_dataset = iterator._dataset
@@ -151,9 +179,16 @@ class LoopGate:
             return load(iterator)
         if isinstance(self.loop, AskingLoop):
             self.loop.use_script_random_numbers()  # The loop may have abandoned its pass, as after a NaN.
-        batch = self._history.loaded_batch = load(iterator)
+        batch = self.history.loaded_batch = load(iterator)
+        self.history.loaded_samples = None
+        if (indices := self._indices.get(iterator, {}).get(iterator._num_yielded - 1)) is not None:
+            kind: Any = dataloader._DatasetKind
+            fetcher = kind.create_fetcher(
+                kind.Map, iterator._dataset, iterator._auto_collation, iterator._collate_fn, 0
+            )
+            self.history.loaded_samples = SampleSelection(indices, len(fetcher.dataset), fetcher.fetch)
         length = epoch_length(iterator)
-        self._history.loader_position = (iterator._num_yielded - 1, length) if length else None
+        self.history.loader_position = (iterator._num_yielded - 1, length) if length else None
         return batch
 
     # --- Backward passes ------------------------------------------------------------------------------------
@@ -162,7 +197,7 @@ class LoopGate:
     def _on_backward(self, backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
         site = call_site()
         # Reentrant checkpointing calls backward inside the backward pass, and gradient caching inside the forward pass.
-        if self._is_in_backward or _module_depth(site) > self._step_depth:
+        if self._is_in_backward or _module_depth(site) > self._step_depth or self._trains_other_model(tensors):
             backward(tensors, *args, **kwargs)
             return
 
@@ -174,10 +209,29 @@ class LoopGate:
                 self._is_in_backward = False
 
         if self.loop is None:
-            self._history.backward_sites.append(site)
+            self.history.backward_sites.append(site)
+            self._refuse_updates_by_hand(tensors)
             run(1.0)
         else:
             self.loop.on_backward(run, site)
+
+    def _trains_other_model(self, losses: object) -> bool:
+        """Return whether a backward pass reaches only a model that the script has created after joining."""
+        if self._session is None or not self._has_new_parameters or not isinstance(self.loop, ReplayedLoop):
+            return False
+        if self.loop.has_called_model:
+            return False
+        reached = set(map(id, _iter_parameters(losses)))
+        return bool(reached) and reached.isdisjoint(map(id, self._session.internals.flat_model.parameters))
+
+    def _refuse_updates_by_hand(self, losses: object) -> None:
+        count = len(self.history.backward_sites)
+        if count < MIN_PASSES_WITHOUT_OPTIMIZER or count.bit_count() > 1:
+            return
+        has_changed = self._probe is not None and not torch.equal(self._probe[0].detach().norm(), self._probe[1])
+        if has_changed and not live_instances(Optimizer):
+            raise no_optimizer_step_error()
+        self._probe = next(((p, p.detach().norm()) for p in _iter_parameters(losses)), None)
 
     # --- Optimizer steps ------------------------------------------------------------------------------------
 
@@ -219,8 +273,8 @@ class LoopGate:
         if num_step_calls != self._num_step_calls or self._patches.is_closed:
             return result
         if self.loop is None:
-            self._history.num_omitted_steps += bool(self._history.backward_sites)
-            self._history.backward_sites.clear()
+            self.history.num_omitted_steps += bool(self.history.backward_sites)
+            self.history.backward_sites.clear()
         elif self._is_own(inner):
             self._begin_step(inner)
             self._after_step(inner)
@@ -276,6 +330,7 @@ class LoopGate:
         loop.has_run_model = False
         if applies and splitter is not None and undo is not None:
             splitter.scale_step(optimizer, undo)
+            undo.enter_context(loop.random_numbers)  # Some update rules round stochastically.
         return applies
 
     def _after_step(self, optimizer: Optimizer) -> None:
@@ -290,25 +345,39 @@ def should_compute(batch: object = None) -> bool:
     assigns each micro-batch to one of them. Call this once for each micro-batch, after loading it and before computing
     anything from it. In any other run, and without a run, the result is always True.
 
-    If the result is False, either skip the loop's whole body with `continue`, or skip only the forward and the backward
-    pass. In the first case, all micro-batches of a step go to one machine, and PyTorch's learning rate schedulers take
-    the skipped steps automatically. In the second case, the machines share each step.
+    Put the computation under `if loscar.should_compute():`, and keep counters and schedulers outside. If the
+    optimizer's step is inside too, as it is for a GAN, all micro-batches of a step go to one machine.
 
     Args:
         batch: The micro-batch's tensors in any container, by which the machines check that they read the same data.
-            The default is the batch that a `DataLoader` has just yielded, or else the variables of the `for` loop.
+            The default is the batch that a `DataLoader` has just yielded.
 
     Raises:
-        ConfigError: If the machines read different batches, or the loop skips something that all of them need.
+        ConfigError: If the machines have different data, or the loop skips the steps of a scheduler.
         LoscarError: For the same reasons as in `Session.step`.
 
     Example:
         >>> with loscar.attach(address):
         ...     for inputs, targets in loader:
-        ...         if not loscar.should_compute():
-        ...             continue
-        ...         loss_fn(model(inputs), targets).backward()
+        ...         if loscar.should_compute():
+        ...             loss_fn(model(inputs), targets).backward()
         ...         optimizer.step()
         ...         optimizer.zero_grad()
     """
-    return _open_gates[-1].should_compute(batch, sys._getframe(1)) if _open_gates else True
+    return _open_gates[-1].should_compute(batch) if _open_gates else True
+
+
+def is_catching_up() -> bool:
+    """Return whether this script is skipping forward to a run that it has resumed or joined late.
+
+    The model then belongs to a later step than the script's, so the script must not act on its evaluations. The
+    trainers of Transformers and Lightning need no such call. Without a run, the result is False.
+
+    Example:
+        >>> for epoch in range(2):
+        ...     loss = train_step()
+        ...     if loscar.is_catching_up():
+        ...         continue
+        ...     torch.save(model.state_dict(), f"epoch-{epoch}.pt")
+    """
+    return any(gate.loop is not None and gate.loop.is_behind for gate in _open_gates)

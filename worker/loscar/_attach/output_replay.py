@@ -254,6 +254,7 @@ class OutputReplay:
         needs_recording: Returns whether a skipped pass may follow the current one. Recording takes time.
         is_training: Returns whether the run still trains. Afterward, the script's training metrics have no meaning.
         random_numbers: The generators for code that only some machines run.
+        on_call: Called before each call of an intercepted module, including evaluations.
 
     Attributes:
         was_called: Whether the current pass has made a call that has been part of training before.
@@ -271,6 +272,7 @@ class OutputReplay:
         needs_recording: Callable[[], bool],
         is_training: Callable[[], bool],
         random_numbers: OwnRandomNumbers,
+        on_call: Callable[[], None],
     ) -> None:
         self.was_called = False
         self.was_skipped = False
@@ -281,6 +283,7 @@ class OutputReplay:
         self._needs_recording = needs_recording
         self._random_numbers = random_numbers
         self._is_training = is_training
+        self._on_call = on_call
         self._trained_ids = set(map(id, parameters))
         self._device_type = parameters[0].device.type
         self._original_calls: dict[nn.Module, Callable[..., Any] | None] = {}
@@ -371,6 +374,7 @@ class OutputReplay:
         def intercepted(*args: Any, **kwargs: Any) -> Any:
             if torch.compiler.is_compiling():  # A graph break would silently slow down the compiled caller.
                 return call(*args, **kwargs)
+            self._on_call()
             if not torch.is_grad_enabled():
                 return call(*args, **kwargs)
             self._unconfirmed.discard(module)
@@ -550,7 +554,7 @@ class OutputReplay:
         is_module = call.input_versions is not None
         if is_module and call.input_versions != _versions(call.arguments) and self._is_training():
             raise cannot_split_error("it needs the output of a skipped pass after overwriting that pass's input")
-        with self.suspend(), torch.no_grad(), autocast, nullcontext() if is_module else self._random_numbers.of_pytorch:
+        with self.suspend(), torch.no_grad(), autocast, nullcontext() if is_module else self._random_numbers:
             values = pytree.tree_leaves(call.function(*args, **kwargs))
             for placeholder, value in zip(call.result, values, strict=False):
                 if placeholder is None:
@@ -600,7 +604,7 @@ class OutputReplay:
                 self.compute_replayed(pass_number, READS_VALUES)
 
         is_replayed = any(source.is_replayed for source in sources)
-        with _unless_checkpointed(site, self._random_numbers.of_pytorch):
+        with _unless_checkpointed(site, self._random_numbers):
             result = function(*args, **kwargs)
         values = result if isinstance(result, (tuple, list)) and not isinstance(result, torch.Size) else [result]
         can_replay = bool(values) and all(isinstance(value, Tensor) for value in values) and not writes_state

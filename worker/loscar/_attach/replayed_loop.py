@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar._attach.batch_fingerprint import count_samples, has_tensors
+from loscar._attach.batch_fingerprint import count_samples
 from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
 from loscar._attach.output_replay import CallSite, OutputReplay
 from loscar._attach.work_splitting import ASK_REMEDY
@@ -63,7 +63,8 @@ class ReplayedLoop(ScriptLoop):
             should_skip=lambda inputs: not self._pass_weight(inputs),
             needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
             is_training=lambda: not session.finished,
-            random_numbers=self._random_numbers,
+            random_numbers=self.random_numbers,
+            on_call=self._on_read,
         )
         patches.callback(self._replay.close)
         patches.replace(torch.autograd, "grad", self._on_grad)
@@ -82,23 +83,22 @@ class ReplayedLoop(ScriptLoop):
     def _per_step(self) -> int:
         return max(self._recent_lengths, default=1)
 
+    @property
+    def has_called_model(self) -> bool:
+        return self._replay.has_outputs
+
     def _pass_weight(self, inputs: object = None) -> float:
         """Return the factor for the gradient of the current pass, which is 0 if the pass is skipped."""
         if not self._is_decided:
             has_changed = self._weight_sums is not None and self._weight_sums != self._sum_weights()
             if has_changed or self._version not in (None, self._parameters[0]._version):
                 self.refuse("it changes the weights between two backward passes of one step, as SAM and FGM do")
-            self._begin_pass(inputs)
+            self._decide(inputs, count_samples(inputs))
             self._is_decided = True
             self.is_skipping = not self._weight
             while self._weight and self._filled:
                 self._filled.pop().grad = None  # The optimizer must not move a parameter that no pass has used.
         return self._weight
-
-    def _begin_pass(self, inputs: object) -> None:
-        # The model's inputs may contain noise from a GPU's generator, or the results of a frozen encoder.
-        data = self._history.loaded_batch if has_tensors(self._history.loaded_batch) else inputs
-        self._decide(data, count_samples(inputs))
 
     def _sum_weights(self) -> list[float]:
         """Return a checksum of the weights. Their version counters miss changes through `.data`."""
@@ -132,7 +132,7 @@ class ReplayedLoop(ScriptLoop):
         self._version = self._parameters[0]._version
         self._is_decided = False
         replay.end_pass(was_training=True)
-        self._watch_for_end()  # The last micro-batches may not make up a step.
+        self._may_have_ended = True  # The last micro-batches may not make up a step.
         if not replay.can_replay:
             self.refuse(
                 "the model's forward pass cannot be skipped, because the script does not call a module that returns "
@@ -178,7 +178,7 @@ class ReplayedLoop(ScriptLoop):
             self._training_sites.update(unknown_sites)
             if not self.is_first_step:
                 for _ in unknown_sites:  # Every machine has computed these passes, but only their owner applies them.
-                    self._begin_pass(None)
+                    self._decide(None, 0)
         if self._num_computed or self.is_first_step:
             self._zero_gradients |= {
                 p: torch.zeros_like(p.grad) if p.grad.is_sparse else None
@@ -198,6 +198,7 @@ class ReplayedLoop(ScriptLoop):
         return applies
 
     def finish(self) -> None:
+        self._may_have_ended = False
         if self.splitter is not None:
             self._replay.compute_kept()  # No further pass would do so.
         super().finish()

@@ -25,9 +25,12 @@ class ScheduleCutOffCheck:
         self._has_changed = False
 
     def before_step(self, optimizer: Optimizer, *, has_run_finished: bool) -> None:
-        if not has_run_finished:
+        if has_run_finished:
+            self.warn_if_cut_off()
+        else:
             self._record(optimizer)
-            return
+
+    def warn_if_cut_off(self) -> None:
         rate = self._last_rate or 0.0
         if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
             self._has_changed = False  # Warn only once.

@@ -102,6 +102,7 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
         if attached.session is None or os.getpid() != pid:
             return True
         stop_signals.append(number)
+        attached.on_signal()
         if _is_synchronizing(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False

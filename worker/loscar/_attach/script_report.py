@@ -13,6 +13,9 @@ from loscar_proto.system.atomic_files import write_json
 ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 """The environment variable that passes the arguments of `AttachContext` and the log level to the command, as JSON."""
 
+STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
+"""Names the directory in which workers keep their optimizers' states. The default is `.loscar`."""
+
 PARENT_LOCK_FILE = "parent.lock"
 """A file that the process which has started the command keeps locked while it lives."""
 
@@ -22,7 +25,7 @@ _FILE_NAME = "final-model.json"
 def no_optimizer_step_error() -> LoscarError:
     """Return the error for a block or process that ended without any PyTorch optimizer step."""
     return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
-        "keras and fastai have optimizers of their own: join in a callback (docs/guides/libraries.md)"
+        "update the weights with torch.optim, or call loscar.join, as for keras and fastai (docs/guides/libraries.md)"
     )
 
 

@@ -32,19 +32,30 @@ IMPLEMENTATION_OPTIONS = frozenset({"capturable", "differentiable", "foreach", "
 def describe_script(
     optimizer: Optimizer, schedulers: Sequence[LRScheduler], extra: Mapping[str, object], *, has_begun: bool
 ) -> tuple[ScriptSetting, ...]:
-    """Return the script's file, optimizer settings and arguments, and the settings in `extra`."""
-    values = {"the script": _describe_file(), "the optimizer": type(optimizer).__name__, **extra}
+    """Return the script's files, optimizer settings and arguments, and the settings in `extra`."""
+    script = Path(sys.argv[0] if sys.argv else "")
+    values = {"the script": _describe_file(script), "the optimizer": type(optimizer).__name__, **extra}
     values["the scheduler"] = ", ".join(sorted(type(scheduler).__name__ for scheduler in schedulers)) or "none"
     values["the seed"] = torch.initial_seed()
     if not has_begun:  # Schedulers change the learning rate and the momentum.
         values |= _iter_hyperparameters(optimizer)
     values |= _iter_arguments(sys.argv[1:])
+    values |= _iter_own_modules(script.parent)
     settings = (ScriptSetting(name[:MAX_VALUE_LENGTH], str(value)[:MAX_VALUE_LENGTH]) for name, value in values.items())
     return tuple(settings)[:MAX_REPORTED_SETTINGS]
 
 
-def _describe_file() -> str:
-    path = Path(sys.argv[0] if sys.argv else "")
+def _iter_own_modules(directory: Path) -> Iterator[tuple[str, object]]:
+    """Yield a checksum of each module that the script has imported from its own directory."""
+    with suppress(OSError):
+        own_names = {path.stem for path in directory.iterdir()}
+        for name in sorted(name for name in list(sys.modules) if name.partition(".")[0] in own_names):
+            path = directory / f"{name.replace('.', '/')}.py"
+            if path.exists():
+                yield f"module {name}", _describe_file(path)
+
+
+def _describe_file(path: Path) -> str:
     with suppress(OSError):
         # The first line of an installed command names the interpreter, and Git may change the line endings.
         lines = [line for line in path.read_bytes().splitlines() if not line.startswith(b"#!")]

@@ -10,11 +10,10 @@ import functools
 import inspect
 import math
 import operator
-import random
 import textwrap
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from types import FunctionType, ModuleType
@@ -36,67 +35,36 @@ _BASE_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
 
 _OTHER_METHODS = "on_", "validation_", "test_"
 
-_Generator = tuple[Callable[[], Any], Callable[[Any], object]]
-"""The functions that get and set the state of a random number generator."""
 
-
-def _get_numpy_state() -> dict[str, Any]:
-    """Return the state of NumPy's global generator, in the form that `np.random.set_state` reads fastest."""
-    state = np.random.get_state(legacy=False)
-    if state["bit_generator"] == "MT19937":
-        state["state"]["key"] = state["state"]["key"].tolist()  # NumPy reads an array's 624 words 50 times slower.
-    return state
-
-
-class _SwappedStates:
-    """A context that exchanges the states of some generators with its own. Nesting it restores the outer states."""
-
-    def __init__(self, generators: list[_Generator], states: list[Any]) -> None:
-        self._generators = generators
-        self._states = states
-
-    def swap(self) -> None:
-        for index, (get_state, set_state) in enumerate(self._generators):
-            state = get_state()
-            set_state(self._states[index])
-            self._states[index] = state
-
-    def __enter__(self) -> None:
-        self.swap()
-
-    def __exit__(self, *_: object) -> None:
-        self.swap()
-
-
-class OwnRandomNumbers(_SwappedStates):
-    """A context in which the global generators of Python, NumPy and PyTorch have states of this worker's own.
+class OwnRandomNumbers:
+    """A reentrant context in which PyTorch's global generators have states of this worker's own.
 
     Otherwise dropout would advance the script's generators by a different amount on each machine, and the machines
     would shuffle the next epoch differently.
 
     Args:
-        seed: A number below 2³² that differs between workers.
+        seed: A number that differs between workers.
         device: The model's device. If it is a GPU, the generators of the GPUs are included.
-
-    Attributes:
-        of_pytorch: A faster context for PyTorch's generators only.
     """
 
     def __init__(self, seed: int, device: torch.device) -> None:
-        numpy_generator = type(np.random.get_bit_generator())(seed)  # type: ignore[attr-defined]
-        super().__init__(
-            [(random.getstate, random.setstate), (_get_numpy_state, np.random.set_state)],
-            [random.Random(seed).getstate(), np.random.RandomState(numpy_generator).get_state(legacy=False)],
-        )
-        generators = [torch.default_generator, *(torch.cuda.default_generators if device.type == "cuda" else ())]
-        self.of_pytorch = _SwappedStates(
-            [(generator.get_state, generator.set_state) for generator in generators],
-            [torch.Generator(generator.device).manual_seed(seed).get_state() for generator in generators],
-        )
+        self._generators = [torch.default_generator, *(torch.cuda.default_generators if device.type == "cuda" else ())]
+        self._states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self._generators]
+        self._depth = 0
 
-    def swap(self) -> None:
-        super().swap()
-        self.of_pytorch.swap()
+    def _swap_if_outermost(self) -> None:
+        if not self._depth:
+            states, self._states = self._states, [generator.get_state() for generator in self._generators]
+            for generator, state in zip(self._generators, states, strict=True):
+                generator.set_state(state)
+
+    def __enter__(self) -> None:
+        self._swap_if_outermost()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        self._swap_if_outermost()
 
 
 class _Attribute(NamedTuple):

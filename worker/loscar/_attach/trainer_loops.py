@@ -21,7 +21,6 @@ from torch.optim import Optimizer
 from loscar._attach.batch_fingerprint import count_samples
 from loscar._attach.loop import Loop, ScriptHistory
 from loscar._attach.side_effects import DataFlowTracker, ModuleState
-from loscar._shared_paths import claim_output_dir, separate_lightning_checkpoints
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
@@ -31,40 +30,6 @@ LIGHTNING_PACKAGES = frozenset({"lightning", "pytorch_lightning"})
 
 STATE_CHECK_PASSES = 3
 """Number of first computed passes in which the worker looks for a tensor that one pass leaves to the next."""
-
-
-def _calling_trainers() -> tuple[Any, Any]:
-    """Return the innermost calling trainer as the pair (of Transformers, of Lightning), with None for the other."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        trainer = frame.f_locals.get("self") if "self" in frame.f_code.co_varnames else None
-        packages = {cls.__module__.partition(".")[0] for cls in type(trainer).__mro__ if cls.__name__ == "Trainer"}
-        if "transformers" in packages and "training_loop" in frame.f_code.co_name:
-            return trainer, None
-        if packages & LIGHTNING_PACKAGES:
-            return None, trainer
-    return None, None
-
-
-def find_trainer_loop(session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> Loop | None:
-    """Return the loop of the calling trainer, or None if there is none whose `training_step` can be skipped."""
-    transformers, lightning = _calling_trainers()
-    if transformers is not None:
-        return _TransformersLoop(transformers, session, optimizer, patches, history)
-    if lightning is not None:
-        module = lightning.lightning_module
-        # Otherwise `training_step` takes the optimizer steps or loads the batches, and every machine must do that.
-        if module.automatic_optimization and "dataloader_iter" not in module.training_step.__code__.co_varnames:
-            return _LightningLoop(lightning, session, optimizer, patches, history)
-    return None
-
-
-def separate_trainer_checkpoints(name: str | None) -> None:
-    """Make the calling trainer, if any, save to a directory that no other worker uses. `name` is the worker's."""
-    transformers, lightning = _calling_trainers()
-    if transformers is not None:
-        transformers.args.output_dir = claim_output_dir(transformers.args, name)
-    if lightning is not None:
-        separate_lightning_checkpoints(lightning, name)
 
 
 def is_tuning() -> bool:
@@ -86,22 +51,16 @@ class _TrainerLoop(Loop):
     ) -> None:
         super().__init__(session, optimizer, patches, history)
         self._trainer = trainer
-        self._step = self._trainer_step
+        self._step = self._steps_taken
         self._own_loss: Tensor | None = None  # Of the last computed micro-batch, as a mean over its samples.
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
-        # A callback starts the loop before the first pass. Lightning runs a pass inside the optimizer's step.
-        self.is_first_step = _is_in_optimizer_step()
-        if not session.finished:
-            splitter = self._start_splitting(self._step - history.num_omitted_steps, self._settings())
-            total_steps = self._total_steps()
-            if total_steps and splitter.expected_steps not in (None, total_steps):
-                log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
-            splitter.total_steps = total_steps
-
-    @property
-    def _trainer_step(self) -> int:
-        raise NotImplementedError
+        self.is_first_step = False  # The callback joins before the first pass.
+        splitter = self._start_splitting(self._step, self._settings())
+        total_steps = self._total_steps()
+        if total_steps and splitter.expected_steps not in (None, total_steps):
+            log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
+        splitter.total_steps = total_steps
 
     def _total_steps(self) -> int:
         """Return the trainer's number of steps, or 0 if it is unknown."""
@@ -113,9 +72,7 @@ class _TrainerLoop(Loop):
 
     def _begin_pass(self, batch: object, num_samples: int) -> None:
         """Decide whether the trainer's next micro-batch is this worker's, and set `_weight`."""
-        step = self._trainer_step
-        if self.is_first_step:
-            return
+        step = self._steps_taken
         if step < self._step or (step == self._step and self._index and not self._has_new_passes):
             self.refuse(
                 "its trainer has started again, as for a second training or a smaller batch size",
@@ -139,13 +96,13 @@ class _TrainerLoop(Loop):
         if splitter is not None and not self._weight:
             splitter.ignore_pass_duration()
         if splitter is None or self._num_checked_passes >= STATE_CHECK_PASSES:
-            with self._random_numbers:
+            with self.random_numbers:
                 return training_step()
         self._num_checked_passes += 1
         before = ModuleState(model, with_buffers=False)
         tensors = [(name, tensor) for name in self._changed_attributes for tensor in before.tensors_of(name)]
         tracker = DataFlowTracker(tensors) if tensors else None
-        with self._random_numbers, tracker or nullcontext():
+        with self.random_numbers, tracker or nullcontext():
             output = training_step()
         earlier_changes = self._changed_attributes
         self._changed_attributes = ModuleState(model, with_buffers=False).changed_since(before)
@@ -172,17 +129,8 @@ class _TrainerLoop(Loop):
             f"{type(optimizer).__name__} evaluates its closure more than once per step", "use another optimizer"
         )
 
-    def _count_first_passes(self) -> int:
-        self._index = max(1, min(self._per_step, len(self._history.backward_sites)))
-        return self._index
 
-
-def _is_in_optimizer_step() -> bool:
-    frames = traceback.walk_stack(sys._getframe())
-    return any(frame.f_globals.get("__name__") == Optimizer.__module__ for frame, _ in frames)
-
-
-class _TransformersLoop(_TrainerLoop):
+class TransformersLoop(_TrainerLoop):
     """The loop of `transformers.Trainer` and its descendants."""
 
     def __init__(
@@ -195,12 +143,9 @@ class _TransformersLoop(_TrainerLoop):
                 "set steps_per_generation and num_iterations to 1",
             )
         patches.replace(trainer, "training_step", self._training_step)
-        patches.replace(trainer, "log", self._log)
-        if self.is_first_step and not session.finished:  # A callback makes the trainer save the global model.
-            patches.replace(trainer, "_load_best_model", self._load_best_model)
 
     @property
-    def _trainer_step(self) -> int:
+    def _steps_taken(self) -> int:
         return int(self._trainer.state.global_step)
 
     @property
@@ -238,28 +183,12 @@ class _TransformersLoop(_TrainerLoop):
                 return torch.as_tensor(count).sum().clamp(min=1) / total
         return 1 / getattr(trainer, "current_gradient_accumulation_steps", self._per_step)
 
-    def _log(self, log_metrics: Callable[..., None], logs: Mapping[str, float], *args: Any, **kwargs: Any) -> None:
-        if "train_runtime" in logs:  # The loop has ended, possibly early. The trainer may load its best model next.
-            self.finish()
-        log_metrics(logs, *args, **kwargs)
-
-    def _load_best_model(self, load_best_model: Callable[[], None]) -> None:
-        self.finish()
-        checkpoint = self._trainer.state.best_model_checkpoint
-        if not str(checkpoint).endswith(f"-{self._total_steps()}"):
-            log.warning(
-                "load_best_model_at_end replaces the run's final model with %s, which holds this machine's local model "
-                "and differs between machines. LoscarCallback would save the global model in each checkpoint",
-                checkpoint,
-            )
-        load_best_model()
-
     def after_step(self) -> None:
-        if self._trainer_step + 1 >= self._total_steps():
+        if self._steps_taken + 1 >= self._total_steps():
             self.finish()
 
 
-class _LightningLoop(_TrainerLoop):
+class LightningLoop(_TrainerLoop):
     """The loop of Lightning's `Trainer` with automatic optimization."""
 
     def __init__(
@@ -272,10 +201,9 @@ class _LightningLoop(_TrainerLoop):
         self._logged: list[tuple[Any, tuple[str, Any, Any]]] | None = None  # During `training_step`.
         patches.replace(trainer.strategy, "training_step", self._training_step)
         patches.replace(type(trainer.lightning_module), "log", self._log)  # An instance's attribute would be pickled.
-        patches.replace(trainer.fit_loop, "on_run_end", self._on_run_end)
 
     @property
-    def _trainer_step(self) -> int:
+    def _steps_taken(self) -> int:
         return int(self._trainer.global_step)
 
     @property
@@ -320,10 +248,6 @@ class _LightningLoop(_TrainerLoop):
         if self._logged is not None:
             self._logged.append((value, (name, args, kw)))
         log_value(module, name, value, *args, **kw)
-
-    def _on_run_end(self, on_run_end: Callable[[], None]) -> None:
-        self.finish()
-        on_run_end()
 
     def after_step(self) -> None:
         trainer = self._trainer

@@ -9,14 +9,18 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from copy import copy
 from dataclasses import replace
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+import torch
 from torch.optim import Optimizer
 
-from loscar._attach.batch_fingerprint import BatchHasher
+from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection
+from loscar._attach.local_state import LocalState
 from loscar._attach.step_scaling import MAX_STEPS_PER_UPDATE, OptimizerScaler, scale_running_statistics
 from loscar._torch.private_api import NormBase
 from loscar.session import Session
@@ -36,7 +40,13 @@ from loscar_core.units import ceil_div
 
 log = logging.getLogger("loscar.worker")
 
-ASK_REMEDY = "add `if not loscar.should_compute(): continue` after loading each batch"
+ASK_REMEDY = "put each batch's computation under `if loscar.should_compute():`, and counters and schedulers after it"
+
+DRAIN_TIMEOUT_S = 20.0
+"""Seconds for which a script that ends early sends its remaining progress. Kubernetes kills a process after 30."""
+
+NUM_RELOADS = 16
+"""A batch has no random augmentation if it has the same values this many times."""
 
 MIN_LOOKAHEAD_S = 0.2
 MAX_REGULAR_LOOKAHEAD_S = 30.0
@@ -71,6 +81,8 @@ class MicroBatch(NamedTuple):
         per_step: Number of micro-batches that the step is expected to have.
         data: Its tensors in any container, or None if they are unknown.
         num_samples: Its size, or 0 if that is unknown.
+        samples: Where a `DataLoader` has taken it from, or None.
+        learning_rate: The script's learning rate, or 0 if it is not compared.
     """
 
     step: int
@@ -78,6 +90,8 @@ class MicroBatch(NamedTuple):
     per_step: int
     data: object = None
     num_samples: int = 0
+    samples: SampleSelection | None = None
+    learning_rate: float = 0.0
 
 
 class _PassTimer:
@@ -108,7 +122,7 @@ class WorkSplitter:
         takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
         slow_skip_remedy: What the user can do if skipping is slow; empty if nothing helps.
         owns_next_step: Whether this worker computes at least a whole step after the current pass.
-        has_ended_run: Whether `finish` was called while the run was still training.
+        local_state: The files with which this machine continues after a restart.
     """
 
     def __init__(self, session: Session, first_step: int, settings: tuple[ScriptSetting, ...]) -> None:
@@ -121,7 +135,11 @@ class WorkSplitter:
         self.takes_whole_steps = False
         self.slow_skip_remedy = ""
         self.owns_next_step = False
-        self.has_ended_run = False
+        self.local_state = LocalState(session)
+        self._has_trained = False
+        self._is_interrupted = False
+        self._is_awaited = False  # Whether the other workers wait to see if this loop continues.
+        self._may_have_other_data = True
         self._session = session
         self._connection = servers.primary_connection
         self._sync = servers.primary
@@ -156,6 +174,57 @@ class WorkSplitter:
         """The recent training loss of the other workers, if they report one."""
         return self._cursor.assignment.loss
 
+    @property
+    def has_peers(self) -> bool:
+        return self._sync.communicator.status.has_peers
+
+    @property
+    def _step(self) -> int:
+        """Number of the script's steps that have begun."""
+        return ceil_div(self._cursor.position, TICKS_PER_STEP)
+
+    def is_behind(self, step: int) -> bool:
+        """Return whether the loop has only skipped so far, and the run has trained at least `step` steps."""
+        assignment = self._cursor.assignment
+        if self._has_trained:
+            return False
+        if assignment.has_lead_ended:
+            return step * TICKS_PER_STEP < (assignment.lead_position or 0)
+        run_step = max(assignment.ledger.end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
+        return step < run_step or (0 < step == run_step and not self._session.finished)
+
+    @property
+    def _is_at_end_of_run(self) -> bool:
+        assignment = self._cursor.assignment
+        return assignment.has_lead_ended and self._step * TICKS_PER_STEP >= (assignment.lead_position or 0)
+
+    def _has_lead_passed(self) -> bool:
+        assignment = self._cursor.assignment
+        return not assignment.has_lead_ended and (assignment.lead_position or 0) > self._step * TICKS_PER_STEP
+
+    def agree_on_stop(self, *, wants_to_stop: bool) -> bool:
+        """Return whether the lead stops early after the current step. The other workers wait for its decision."""
+        self._is_awaited = True
+
+        def is_decided() -> bool:
+            assignment = self._cursor.assignment
+            return assignment.lead_position is None or assignment.has_lead_ended or self._has_lead_passed()
+
+        self._poll_until(is_decided)
+        return wants_to_stop if self._cursor.assignment.lead_position is None else self._is_at_end_of_run
+
+    def _poll_until(self, is_done: Callable[[], bool]) -> None:
+        """Exchange reports with the server until `is_done`, unless it is unreachable or the run is ending."""
+        started_s = time.perf_counter()
+        while not is_done() and self._connection.connected:
+            plan = self._sync.communicator.status.plan
+            if plan is not None and plan.kind.ends_training:
+                break
+            self._request_more()
+            time.sleep(POLL_INTERVAL_S / 5)
+        self._stats.record_wait(time.perf_counter() - started_s)
+        self._sync.mailbox.raise_if_failed()
+
     # --- Passes ---------------------------------------------------------------------------------------------
 
     def try_take_lead(self) -> bool:
@@ -166,18 +235,18 @@ class WorkSplitter:
         if not is_restart or self._applies_first_step or self._cursor.position < run_position:
             return False
         self._cursor.position = run_position  # The first step marks the steps in between as done.
-        self._applies_first_step = True
+        self._applies_first_step = self._has_trained = True
         return True
 
-    def record_first_step(self, step: int, per_step: int, num_passes: int) -> bool:
+    def record_first_step(self, step: int, per_step: int) -> bool:
         """Account for the step that the script has computed before joining, and return whether it should be applied."""
         applies = self._applies_first_step
         self._per_step = min(per_step, MAX_MICRO_BATCHES_PER_STEP)
-        self._num_passes += num_passes
+        self._num_passes += per_step
         with self._mailbox.condition:
             if applies:
                 self._cursor.pass_empty_ticks(step * TICKS_PER_STEP)  # A gradient scaler has omitted these steps.
-            for index in range(num_passes):
+            for index in range(per_step):
                 self._cursor.begin(step, index, self._per_step, is_own=applies)
         return applies
 
@@ -191,11 +260,22 @@ class WorkSplitter:
             LoscarError: If the session fails while it waits for the server.
         """
         self._stop_timer()
+        if not batch.index and self._is_at_end_of_run:
+            self.finish()
+            return 0.0
+        if not batch.index and time.perf_counter() > self.local_state.save_due_s:
+            with self._stats.count_overhead():
+                self.local_state.save_optimizers(batch.step)
         self._record_fingerprint(batch)
         with self._mailbox.condition:
             self._per_step = min(batch.per_step, MAX_MICRO_BATCHES_PER_STEP)
             self._mailbox.make_micro_batch_report = self._make_report
             self._cursor.pass_empty_ticks(batch.step * TICKS_PER_STEP)
+            is_first_own = not self._has_trained and self._wait_for_assignment(batch)
+        if is_first_own:  # The server checks the skipped steps before this loop may change the model.
+            self._poll_until(lambda: not self._ended_steps and not self._mailbox.awaits_micro_batches)
+            self._has_trained = True
+        with self._mailbox.condition:
             is_own = self._wait_for_assignment(batch)
             if not any(self._step_weights[: batch.index]):
                 self._step_share = self._cursor.share_of_step(batch.step)
@@ -204,6 +284,9 @@ class WorkSplitter:
             start, stop = next(iter(self._cursor.upcoming), (0, 0))
             self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
             self._buffers.keeps_moving_averages = is_own or (stop > 0 and self._num_computed > 0)
+        if self._is_awaited:
+            self._is_awaited = False
+            self._connection.request_heartbeat()
         self._scaled_statistics.close()
         scale_running_statistics(self._norm_layers, round(stride), self._scaled_statistics)
         self._num_passes += 1
@@ -236,10 +319,28 @@ class WorkSplitter:
             if step is not None:
                 with self._mailbox.condition:
                     self._ended_steps.append(step)
-            step = StepFingerprint(batch.step, self._hasher.digest(batch.data), 0, 0)
+            step = StepFingerprint(batch.step, 0, 0, 0, learning_rate=batch.learning_rate)
+            if batch.samples is not None:
+                self._refuse_other_data(batch.data, batch.samples)
+                step = replace(step, order=batch.samples.digest(), dataset_size=batch.samples.dataset_size)
+            step = replace(step, digest=self._hasher.digest(batch.data))
         self._current_step = replace(
             step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
         )
+
+    def _refuse_other_data(self, data: object, samples: SampleSelection) -> None:
+        """Raise ConfigError if the run has other values for the same samples, and augmentation is not the reason."""
+        if not (self._may_have_other_data and self._cursor.assignment.has_other_values):
+            return
+        self._may_have_other_data = False
+        with suppress(Exception), torch.random.fork_rng([]):  # A dataset may work only in the loader's processes.
+            reloaded = (copy(self._hasher).digest(samples.load(samples.indices)) for _ in range(NUM_RELOADS))
+            self._may_have_other_data = all(digest == copy(self._hasher).digest(data) for digest in reloaded)
+        if self._may_have_other_data:
+            raise cannot_split_error(
+                "its dataset has other samples than the run's at the same indices",
+                "use the same data on all machines, sort lists of files, and seed random splits",
+            )
 
     def _wait_for_assignment(self, batch: MicroBatch) -> bool:
         """Return whether a micro-batch is this worker's. This waits only if the server has not said so yet."""
@@ -291,7 +392,8 @@ class WorkSplitter:
             generation=self._generation,
             compute_s=self._compute_timer.mean_s,
             skip_s=self._skip_timer.mean_s,
-            lookahead_s=0.0 if self._stats.draining else self._lookahead_s,
+            lookahead_s=0.0 if self._stats.draining or self._is_interrupted else self._lookahead_s,
+            is_interrupted=self._is_interrupted,
             steps=steps,
             settings=self._settings if self._mailbox.needs_settings else (),
         )
@@ -300,6 +402,7 @@ class WorkSplitter:
 
     def on_update(self, *, applies: bool) -> None:
         """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
+        self._has_trained |= applies
         self._stats.work.on_update(applies=applies)
         self._scaled_statistics.close()
         self._stats.pass_weights = tuple(self._step_weights)
@@ -308,7 +411,7 @@ class WorkSplitter:
         with self._mailbox.condition:
             self._cursor.on_update(applies=applies)
             if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
-                self._stats.script_steps[self._stats.steps :] = [ceil_div(self._cursor.position, TICKS_PER_STEP)]
+                self._stats.script_steps[self._stats.steps :] = [self._step]
             self._mailbox.make_micro_batch_report = self._make_report
         plan = self._sync.communicator.status.plan
         if plan is not None and plan.kind.ends_training:
@@ -323,19 +426,26 @@ class WorkSplitter:
     def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
         if optimizer not in self._scalers:
+            self.local_state.restore_optimizer(optimizer, self._step - 1)
             self._scalers[optimizer] = OptimizerScaler(optimizer, self._cursor.position // TICKS_PER_STEP)
         with self._mailbox.condition:
             own_stride = max(1.0, self._cursor.stride / self._cursor.assignment.cells_per_step)
         self._scalers[optimizer].scale(optimizer, self._steps_per_update, own_stride, undo)
 
+    def on_interrupt(self) -> None:
+        """Give the remaining micro-batches back before the others pass them, and save the optimizers."""
+        self._is_interrupted = True
+        self._connection.request_heartbeat()
+        if self._stats.script_steps:
+            self.local_state.save_optimizers(self._stats.script_steps[-1])
+
     def finish(self) -> None:
-        """Tell the server that the script's loop has ended, and wait for the run's final model."""
+        """Report that the script's loop has ended. Wait for the final model, or leave if the lead trains on."""
         self._scaled_statistics.close()
         if self._session.finished or self._session.closed or self._stats.draining:
             return
-        self.has_ended_run = True
         with self._mailbox.condition:
-            self._cursor.pass_empty_ticks(ceil_div(self._cursor.position, TICKS_PER_STEP) * TICKS_PER_STEP)
+            self._cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
         log.info(
             "%s computed %d of the script's %d micro-batches after joining; computing one took %.3g s and skipping one "
             "%.3g s",
@@ -345,7 +455,12 @@ class WorkSplitter:
             self._compute_timer.mean_s,
             self._skip_timer.mean_s,
         )
-        self._session.finish()
+        self._session.internals.should_stop_waiting = lambda: not self._is_interrupted and self._has_lead_passed()
+        if not self._session.finish() and self._has_lead_passed():
+            log.warning("this script has ended at step %d, and the run continues on the other machines", self._step)
+            self.on_interrupt()
+            self._session.drain(DRAIN_TIMEOUT_S)
+            self._session.close()
         self._session.internals.step_counter.keeps_edits = True  # The rest of the last step may apply a constraint.
 
     def _warn_if_inefficient(self) -> None:

@@ -101,7 +101,7 @@ class FrozenTensorCheck:
             if spec.name in self._non_persistent:
                 log.warning(
                     "the non-persistent buffer %s has changed during training, and each worker keeps its own values. "
-                    "To average such buffers, name them in `extra_buffers` of loscar.join or loscar.attach",
+                    "To average such buffers, name them in --extra-buffers or `extra_buffers`",
                     spec.name,
                 )
                 reported = self._non_persistent
@@ -109,7 +109,7 @@ class FrozenTensorCheck:
                 log.warning(
                     "the frozen tensor %s has changed during training, but is too large to be averaged by default. "
                     "The workers will end with different models, and the run's model will lack the change. Name such "
-                    "tensors in `extra_buffers` of loscar.join or loscar.attach, or leave them unchanged",
+                    "tensors in --extra-buffers or `extra_buffers`, or leave them unchanged",
                     spec.name,
                 )
                 reported = self._expected.keys() - self._non_persistent

@@ -2,6 +2,15 @@
 
 `loscar.join` and `loscar.attach` call `check_private_api` first. Other modules import private names from here, so that
 a PyTorch version without one of them causes that error, and not an ImportError.
+
+The worker also replaces these attributes of other libraries for a while:
+
+- Transformers: `Trainer.train`, `Trainer.training_step`, and `on_evaluate` of early stopping callbacks.
+- Lightning: `Trainer.fit`, `Strategy.training_step`, `LightningModule.log`, the loggers' `log_metrics`, and the hooks
+  of checkpoint and early stopping callbacks.
+- safetensors: `serialize_file`.
+- Python: `sys.exit`, `sys.excepthook` and `SystemExit.code`. In a restarted plain loop also `open`, `shutil.rmtree`,
+  and the functions of `os` that rename and remove files.
 """
 
 from __future__ import annotations
@@ -31,12 +40,15 @@ PRIVATE_NAMES = {
     "torch.nn:Module._compiled_call_impl": "intercepted forward passes (patched)",
     "torch.utils._pytree:tree_map_only": "nested inputs and outputs",
     "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__": "batch fingerprints (patched)",
+    "torch.utils.data.dataloader:_BaseDataLoaderIter._next_index": "the order of the samples (patched)",
+    "torch.utils.data.dataloader:_DatasetKind.create_fetcher": "telling random augmentation from different data",
+    "torch.nn:Module._apply": "casts of the model after its training (patched)",
     "torch:Tensor._version": "changes of tensors",
 }
 """What each name is needed for. `_find_missing` also checks the attributes of instances, and `find_update_rule`."""
 
 MODULE_ATTRIBUTES = ("_buffers", "_forward_hooks", "_modules", "_non_persistent_buffers_set", "_parameters")
-LOADER_ITERATOR_ATTRIBUTES = ("_dataset", "_index_sampler", "_num_yielded")
+LOADER_ITERATOR_ATTRIBUTES = ("_auto_collation", "_collate_fn", "_dataset", "_index_sampler", "_num_yielded")
 
 
 def find_update_rule(step: Callable[..., Any]) -> CellType | None:

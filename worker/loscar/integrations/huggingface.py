@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import logging
+import sys
+import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import Any
 
 import torch
 from accelerate.data_loader import SeedableRandomSampler, get_sampler
 from torch.optim.lr_scheduler import LambdaLR
 from tqdm import tqdm
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 from typing_extensions import Self
 
-from loscar._attach.deferred_session import DeferredSession
+from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
+from loscar._attach.trainer_loops import TransformersLoop
 from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
@@ -27,9 +32,14 @@ log = logging.getLogger("loscar.worker")
 STATE_FILE = "loscar.pt"
 """Name of the file with the session's state in each checkpoint directory."""
 
+RESULT_FIELDS = "best_metric", "best_global_step", "best_model_checkpoint", "log_history"
 
-class LoscarCallback(DeferredSession, TrainerCallback):
+
+class LoscarCallback(TrainerIntegration, TrainerCallback):
     """A `Trainer` callback that joins a run when training begins and stops the trainer when the run finishes.
+
+    `loscar launch`, `loscar join` and `loscar.attach` add this callback by themselves. It then uses their run, and
+    changes neither the schedule, the data order nor the files of a checkpoint.
 
     If the trainer stops first, the worker stays in the run until it finishes, so `train()` returns with the final
     global model. The run finishes at the latest when the trainers of all its workers have stopped.
@@ -78,7 +88,8 @@ class LoscarCallback(DeferredSession, TrainerCallback):
 
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
-        self._stopped = False  # Whether this worker has taken its last step.
+        self._stoppers: list[Any] = []
+        self._has_new_results = False
         self._start = 0, 0.0  # The trainer's step and the run's progress at the time of joining.
         self._bar: tqdm[Any] | None = None
         self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
@@ -87,13 +98,13 @@ class LoscarCallback(DeferredSession, TrainerCallback):
         return self
 
     def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
     ) -> None:
-        self._exit_session(error)
+        self._exit(error)
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         # `train` looks for a checkpoint before the next callback. A worker that has none starts from another worker's.
-        own = claim_output_dir(args, self._options.get("name"))
+        own = claim_output_dir(args, self._run.options.get("name"))
         shared = Path(args.output_dir or ".")
         directories = filter(Path.is_dir, (Path(own), shared, *sorted(shared.glob(f"{WORKER_DIR_PREFIX}*"))))
         source = next(filter(get_last_checkpoint, directories), Path(own))
@@ -103,27 +114,33 @@ class LoscarCallback(DeferredSession, TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        if not self._select_run():
+            return
         if args.deepspeed:
             raise ConfigError("a trainer with DeepSpeed cannot join: it trains copies of the parameters")
-        self._close_gate()
-        self._global_model_scope.close()
-        if self.session is not None:
-            self.session.close()
-        args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, self._options.get("name"))
-        saved = self._initial_state
+        args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, self._run.options.get("name"))
         file = _checkpoint_dir(args, state) / STATE_FILE
-        if saved is None and state.global_step and file.exists():
-            saved = torch.load(file, weights_only=True)
-        elif saved is None and state.global_step:
-            log.warning("%s does not exist, so this worker joins as a new one", file)
+        if self._run.initial_state is None and state.global_step and not self._is_attached:
+            if file.exists():
+                self._run.initial_state = torch.load(file, weights_only=True)
+            else:
+                log.warning("%s does not exist, so this worker joins as a new one", file)
         loader = kwargs["train_dataloader"]
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
-        session = self._join(kwargs["model"], metadata, state_dict=saved)
-        self._stopped = False
+        callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
+        trainer = next(caller for caller in callers if isinstance(caller, Trainer))  # Callbacks do not receive it.
+        make_loop = partial(TransformersLoop, trainer)
+        results = self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop, state.global_step)
+        self._stoppers = list(filter(is_early_stopping, trainer.callback_handler.callbacks))
+        for stopper in self._stoppers:
+            self._patches.replace(stopper, "on_evaluate", self._on_stopper_evaluate)
+        if results is not None:
+            for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
+                vars(owner).update(values)
         self._start = state.global_step, self.progress or 0.0
         self._bar = None
-        self._start_gate_if_splitting(session, kwargs["optimizer"])
-        if self._gate is not None:  # All workers follow the trainer's own data order and schedule.
+        session = self.session
+        if session is None or self._is_attached or self._run.loop is not None:
             return
         sampler = get_sampler(loader)
         if isinstance(sampler, SeedableRandomSampler):  # All workers would otherwise use the same seed.
@@ -147,18 +164,34 @@ class LoscarCallback(DeferredSession, TrainerCallback):
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self._global_model_scope.close()
+        self._run.global_model_scope.close()
+        if self._has_new_results:
+            self._has_new_results = False
+            results = {name: getattr(state, name, None) for name in RESULT_FIELDS}
+            counters = (s.state()["attributes"] if hasattr(s, "state") else {} for s in self._stoppers)
+            self._save_results(state.global_step, json.dumps([results, *counters], default=str))
+
+    def _on_stopper_evaluate(
+        self, on_evaluate: Callable[..., Any], args: Any, state: Any, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        was_stopping = control.should_training_stop
+        on_evaluate(args, state, control, **kwargs)
+        control.should_training_stop = was_stopping or self._agree_on_stop(wants_to_stop=control.should_training_stop)
+
+    def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._has_new_results = True
+        self._report_validation(kwargs["metrics"])
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        assert self.session is not None
-        self.session.step()
-        if self._gate is None:
+        if self._training_session is not None:
+            self._training_session.step()
+        if self._run.loop is None:
             self._update_progress_bar(state)
-        if self._gate is None and self.session.finished:  # Evaluate and save as the trainer does after its last step.
+        if self._must_stop(state.global_step):  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
-        self._load_global_model_if_needed(control)
+        self._prepare_evaluation(state, control)
 
     def _update_progress_bar(self, state: TrainerState) -> None:
         """Set the progress bar's total to the estimated last step, because the run usually ends before `max_steps`."""
@@ -173,36 +206,26 @@ class LoscarCallback(DeferredSession, TrainerCallback):
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self._load_global_model_if_needed(control)
+        self._prepare_evaluation(state, control)
 
-    def _load_global_model_if_needed(self, control: TrainerControl) -> None:
+    def _prepare_evaluation(self, state: TrainerState, control: TrainerControl) -> None:
         """Load the global model before an evaluation or save. After the last step, finish the run first."""
-        assert self.session is not None
-        self._global_model_scope.close()
+        self._run.global_model_scope.close()
         if control.should_training_stop:
-            self._finish()
-        if control.should_evaluate or control.should_save:
-            self._global_model_scope.enter_context(self.session.global_model())
-
-    def _finish(self) -> None:
-        """Wait for the end of the run.
-
-        This must happen before the trainer loads its best model, which would otherwise count as training progress.
-        """
-        assert self.session is not None
-        if self._stopped:
-            return
-        self._stopped = True
-        self.session.finish()
+            self._run.finish_training()
+        if self._is_quiet(state.global_step):
+            control.should_evaluate = control.should_save = control.should_log = False
+        elif control.should_evaluate or control.should_save:
+            self._load_global_model()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if "train_runtime" in kwargs["logs"]:  # Training has ended, possibly through early stopping.
-            self._global_model_scope.close()
-            self._finish()
+            self._run.finish_training()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self._global_model_scope.close()  # The session's state contains the local model.
-        if self.session is not None and not self.session.finished:
+        self._run.global_model_scope.close()  # The session's state contains the local model.
+        self._has_new_results = True
+        if self.session is not None and not self.session.finished and not self._is_attached:
             saved = self.session.state_dict()
             if saved:  # Only one rank has the state.
                 save_worker_checkpoint(_checkpoint_dir(args, state) / STATE_FILE, saved)
@@ -210,10 +233,16 @@ class LoscarCallback(DeferredSession, TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self._close_gate()
-        if self.session is not None:
-            self._finish()
-            self.session.close()  # Keep the best model if the trainer has loaded it.
+        self._run.finish_training()
+        self._close()  # Keep the best model if the trainer has loaded it.
+
+
+def install(trainer: Trainer, _: ModuleType) -> None:
+    """Add the callback for `loscar.attach`, unless the trainer has one."""
+    if not any(isinstance(other, LoscarCallback) for other in trainer.callback_handler.callbacks):
+        callback = LoscarCallback(None)
+        callback.is_automatic = True
+        trainer.add_callback(callback)
 
 
 def _checkpoint_dir(args: TrainingArguments, state: TrainerState) -> Path:

@@ -1,0 +1,180 @@
+"""The callback for Lightning without its base class, of which `lightning` and `pytorch_lightning` each have one."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from torch import Tensor
+
+from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
+from loscar._attach.trainer_loops import LightningLoop, is_tuning
+from loscar._shared_paths import on_first_rank, separate_lightning_checkpoints
+from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
+from loscar._torch.private_api import pytree
+from loscar_core.errors import ConfigError
+from loscar_proto.system.claims import try_claim
+
+log = logging.getLogger("loscar.worker")
+
+
+class LightningHooks(TrainerIntegration):
+    """See `loscar.integrations.lightning.LoscarCallback`."""
+
+    state_key = "LoscarCallback"
+
+    def __init__(self, servers: str | None, **options: Any) -> None:
+        super().__init__(servers, **options)
+        self._optimizer_steps = 0
+        self._holds_global_model = False
+        self._has_new_results = False
+        self._limit_val_batches: float | None = None  # The script's value, while validation is turned off.
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        if is_tuning() or not self._select_run():
+            return
+        if trainer.world_size > 1 and all(cls.__name__ != "DDPStrategy" for cls in type(trainer.strategy).__mro__):
+            raise ConfigError(
+                f"a trainer of several processes needs DDP to join, not {type(trainer.strategy).__name__}"
+            )
+        own_dirs = separate_lightning_checkpoints(trainer, self._run.options.get("name"))
+        if not self._is_attached:
+            self._run.initial_state = self._own_state(trainer, own_dirs)
+        owners = (pl_module, getattr(trainer, "datamodule", None))
+        metadata = dataset_metadata(trainer.train_dataloader)
+        metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
+        # Otherwise `training_step` takes the optimizer steps or loads the batches, and every machine must do that.
+        loads_batches = "dataloader_iter" in pl_module.training_step.__code__.co_varnames
+        make_loop = partial(LightningLoop, trainer) if pl_module.automatic_optimization and not loads_batches else None
+        self._optimizer_steps = trainer.global_step
+        results = self._join(pl_module, trainer.optimizers[0], metadata, make_loop, trainer.global_step)
+        for monitor, state in zip(_monitors(trainer), results or (), strict=False):
+            monitor.load_state_dict(state)
+        # The classes are patched, because an instance's attribute would be pickled.
+        for cls in set(map(type, _monitors(trainer))):
+            self._patches.replace(cls, "on_train_batch_end", partial(self._unless_quiet, trainer))
+            self._patches.replace(cls, "on_train_epoch_end", self._on_monitor_hook)
+            self._patches.replace(cls, "on_validation_end", self._on_monitor_hook)
+        for cls in set(map(type, trainer.loggers)):
+            self._patches.replace(cls, "log_metrics", partial(self._unless_quiet, trainer))
+        trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
+
+    def _unless_quiet(self, trainer: Any, function: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        if not self._is_quiet(trainer.global_step):
+            function(*args, **kwargs)
+
+    def _on_monitor_hook(self, hook: Callable[..., None], monitor: Any, trainer: Any, pl_module: Any) -> None:
+        if self._is_quiet(trainer.global_step):
+            return
+        was_stopping = trainer.should_stop
+        hook(monitor, trainer, pl_module)
+        self._has_new_results = True
+        if is_early_stopping(monitor) and not was_stopping:
+            trainer.should_stop = self._agree_on_stop(wants_to_stop=trainer.should_stop)
+
+    def _own_state(self, trainer: Any, own_dirs: Mapping[Path, Path]) -> Mapping[str, Any] | None:
+        """Return the session state to resume from, which is not in the loaded checkpoint if that is another worker's.
+
+        Args:
+            own_dirs: This worker's replacement for each checkpoint directory that another worker uses.
+        """
+        if trainer.ckpt_path is None or "://" in str(trainer.ckpt_path):
+            return self._own_run.initial_state
+        loaded = Path(trainer.ckpt_path)
+        own_dir = own_dirs.get(loaded.parent.resolve())
+        if own_dir is None and on_first_rank(trainer.world_size, lambda: try_claim(loaded.parent, loaded.name)):
+            return self._own_run.initial_state
+        if own_dir is None or not (own_dir / loaded.name).exists():
+            log.warning("%s belongs to another worker, so this worker joins as a new one", loaded)
+            return None
+        checkpoint = trainer.strategy.checkpoint_io.load_checkpoint(own_dir / loaded.name)
+        return checkpoint.get("callbacks", {}).get(self.state_key) or None
+
+    def on_train_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
+        self._restore_local_model()
+        if self._has_new_results:
+            self._has_new_results = False
+            self._save_results(trainer.global_step, [monitor.state_dict() for monitor in _monitors(trainer)])
+
+    def on_train_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
+        if self._training_session is not None and trainer.global_step != self._optimizer_steps:
+            self._optimizer_steps = trainer.global_step
+            self._training_session.step()
+        if self._limit_val_batches is not None:
+            trainer.limit_val_batches, self._limit_val_batches = self._limit_val_batches, None
+        if super()._is_quiet(trainer.global_step):
+            trainer.limit_val_batches, self._limit_val_batches = 0, trainer.limit_val_batches
+        trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
+
+    def _is_quiet(self, step: int) -> bool:
+        """Keep the decision until the next batch, because the monitors fail without a preceding validation."""
+        return self._limit_val_batches is not None
+
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        if trainer.state.fn == "fit" and not trainer.sanity_checking and not self._holds_global_model:
+            self._holds_global_model = self._load_global_model()
+
+    def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
+        # The global model stays, because a later callback may still have its averaged weights swapped in.
+        if not trainer.sanity_checking:
+            self._report_validation(trainer.callback_metrics)
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        self._restore_local_model()
+
+    def _restore_local_model(self) -> None:
+        self._holds_global_model = False
+        self._run.global_model_scope.close()
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        self._has_new_results = True
+        if not self._holds_global_model and self._load_global_model():
+            with self._run.global_model_scope:  # The checkpoint refers to the module's tensors.
+                tensors = checkpoint["state_dict"]
+                tensors.update(pytree.tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), dict(tensors)))
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        self._restore_local_model()
+        self._run.finish_training()  # Before the last checkpoint is written.
+        self._close()  # Keep any changes that other callbacks make to the model.
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        self._holds_global_model = False
+        self._exit(exception)
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        self._close()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the session's state for Lightning's checkpoint. A finished or closed multi-rank session has none."""
+        session = self._own_run.session
+        if session is None or session.finished or (session.internals.ranks is not None and session.closed):
+            return {}
+        self._run.global_model_scope.close()  # The session's state contains the local model.
+        state = session.state_dict()
+        if self._holds_global_model:
+            self._load_global_model()
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._own_run.initial_state = state_dict or None
+
+
+def _monitors(trainer: Any) -> list[Any]:
+    return [*trainer.checkpoint_callbacks, *filter(is_early_stopping, trainer.callbacks)]
+
+
+def _make_automatic_callback(base: type) -> LightningHooks:
+    attributes = {"is_automatic": True, "__reduce__": lambda _: (_make_automatic_callback, (base,))}  # For ddp_spawn.
+    callback: LightningHooks = type("LoscarCallback", (LightningHooks, base), attributes)(None)
+    return callback
+
+
+def install(trainer: Any, module: ModuleType) -> None:
+    """Add the callback for `loscar.attach`, unless the trainer has one. `module` defines the trainer's class."""
+    if not any(isinstance(callback, LightningHooks) for callback in trainer.callbacks):
+        trainer.callbacks.insert(0, _make_automatic_callback(module.Callback))

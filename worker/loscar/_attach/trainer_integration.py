@@ -1,0 +1,135 @@
+"""The part that the callbacks for Transformers and Lightning share. `loscar.attach` installs them by itself."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from loscar._attach.deferred_session import DeferredSession, attached_blocks
+from loscar._attach.loop_gate import LoopFactory
+from loscar._attach.work_splitting import WorkSplitter
+from loscar._torch.patches import Patches
+from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.validation import log_validation_loss
+from loscar.session import Session
+from loscar_core.errors import LoscarError
+
+LOSS_NAME = re.compile(r"(e?val|valid|validation|dev)[\W_](.*[\W_])?loss|loss[\W_](e?val|valid)", re.IGNORECASE)
+"""Matches the beginning of names such as eval_loss, val/loss, val_loss_epoch and loss/validation."""
+
+
+class TrainerIntegration:
+    """Joins a run for a trainer, or uses the session of an enclosing `attach` block.
+
+    Attributes:
+        is_automatic: Whether `attach` has installed the callback, so that it does nothing outside of such a block.
+    """
+
+    is_automatic = False
+
+    def __init__(self, servers: str | None, **options: Any) -> None:
+        self._own_run = self._run = DeferredSession(servers, **options)
+        self._patches = Patches()
+        self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
+
+    @property
+    def session(self) -> Session | None:
+        return self._run.session
+
+    @property
+    def progress(self) -> float | None:
+        return self._run.progress
+
+    @property
+    def _is_attached(self) -> bool:
+        return self.is_automatic or self._run is not self._own_run
+
+    @property
+    def _training_session(self) -> Session | None:
+        session = self.session
+        return None if session is None or session.closed or self._run.has_training_ended else session
+
+    @property
+    def _splitter(self) -> WorkSplitter | None:
+        return self._run.loop.splitter if self._run.loop else None
+
+    def _select_run(self) -> bool:
+        """Choose the session for a training that begins, and return False if that training does not join."""
+        if attached_blocks and attached_blocks[-1].session is not None:
+            return False
+        self._run = attached_blocks[-1] if attached_blocks else self._own_run
+        for name, value in self._own_run.options.items():
+            self._run.options[name] = self._run.options.get(name) or value
+        return bool(attached_blocks) or not self.is_automatic
+
+    def _join(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        metadata: Mapping[str, Any],
+        make_loop: LoopFactory | None,
+        step: int,
+    ) -> Any:
+        """Join the run. If the trainer has to skip forward, return what an earlier process has saved, or None."""
+        self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
+        self._patches.close()
+        self._patches = Patches()
+        splitter = self._splitter
+        saved = splitter.local_state.load("trainer") if splitter is not None and splitter.is_behind(step) else None
+        self._evaluated_until, results = saved or (0, None)
+        return results
+
+    def _save_results(self, step: int, results: object) -> None:
+        """Keep the trainer's record of its evaluations, which a restarted trainer does not repeat."""
+        if self._splitter is not None and not self._is_quiet(step):
+            self._splitter.local_state.save("trainer", (step, results))
+
+    def _is_quiet(self, step: int) -> bool:
+        """Return whether the trainer must not evaluate, save or log, because the model does not belong to `step`."""
+        loop = self._run.loop
+        return loop is not None and not loop.has_ended and (loop.is_behind or 0 < step <= self._evaluated_until)
+
+    def _must_stop(self, step: int) -> bool:
+        """Return whether the run has finished before the trainer."""
+        return self._training_session is not None and self._training_session.finished and not self._is_quiet(step)
+
+    def _agree_on_stop(self, *, wants_to_stop: bool) -> bool:
+        return wants_to_stop if self._splitter is None else self._splitter.agree_on_stop(wants_to_stop=wants_to_stop)
+
+    def _load_global_model(self) -> bool:
+        """Load the global model until its scope is closed, and return False if the local model stays instead."""
+        session = self._training_session
+        # A lone worker's model is newer. Schedule-free optimizers derive the evaluated weights from their own copy.
+        if session is None or (self._splitter is not None and not self._splitter.has_peers):
+            return False
+        if session.internals.ranks is None and session.internals.flat_model.shadow_weights.tensors:
+            return False
+        self._run.global_model_scope.enter_context(session.global_model())
+        return True
+
+    def _report_validation(self, metrics: Mapping[str, Any]) -> None:
+        # Longer names belong to parts of the loss. A missing or non-scalar value must not stop the training.
+        with suppress(TypeError, ValueError, RuntimeError):
+            log_validation_loss(metrics[min(filter(LOSS_NAME.match, metrics), key=len)])
+
+    def _exit(self, error: BaseException | None) -> None:
+        self._patches.close()
+        if self._is_attached:
+            self._run.global_model_scope.__exit__(type(error) if error else None, error, None)
+            return
+        if error is not None and not isinstance(error, LoscarError) and self._splitter is not None:
+            self._run.send_remaining_progress()
+        self._run.exit_session(error)
+
+    def _close(self) -> None:
+        self._patches.close()
+        self._own_run.close()
+
+
+def is_early_stopping(callback: object) -> bool:
+    return any("EarlyStop" in cls.__name__ for cls in type(callback).__mro__)
