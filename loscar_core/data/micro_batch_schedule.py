@@ -167,6 +167,7 @@ class MicroBatchScheduler:
             self.reference = ScheduledWorker("", script, 0.0, 0.0, disconnected_s=0.0)
             self.reference.record_script(script)
         self._lead_name = lead_name
+        self._ended_lead: ScheduledWorker | None = None
         self.ledger = ledger
         self.workers: dict[bytes, ScheduledWorker] = {}
         self._heartbeat_s = heartbeat_s
@@ -182,7 +183,7 @@ class MicroBatchScheduler:
     @property
     def lead(self) -> ScheduledWorker:
         """The worker whose loop ends the run: of those that train, the named one, or else the oldest."""
-        return max(
+        return self._ended_lead or max(
             self.workers.values(),
             key=lambda w: (w.disconnected_s is None, w.has_trained, w.name == self._lead_name),
         )
@@ -264,9 +265,11 @@ class MicroBatchScheduler:
             worker.held = []
         if report.has_ended:
             self.loop_end = max(self.loop_end, report.position)
-        lead = self.lead.report
-        if lead.has_ended or lead.position > self.loop_end:
-            self.loop_end = lead.position if lead.has_ended else 0
+        lead = self.lead
+        if lead.report.has_ended:
+            self._ended_lead, self.loop_end = lead, lead.report.position
+        elif lead.report.position > self.loop_end:
+            self.loop_end = 0
         for other in self.workers.values():
             other.held = subtract_ranges(other.held, self.ledger.done)
         positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)

@@ -39,8 +39,8 @@ def behind_run_error(action: str) -> ConfigError:
     """Return the error for a script that has acted on the evaluations of steps that it has skipped."""
     return ConfigError(
         f"the script {action} while it skipped forward to the run, where each evaluation sees the same model. Put "
-        "`if loscar.is_catching_up(): continue` before its evaluation, and repeat the command with --run-name and "
-        "this run's name"
+        "`if loscar.is_catching_up(): continue` before it acts on an evaluation, and repeat the command with "
+        "--run-name and this run's name"
     )
 
 

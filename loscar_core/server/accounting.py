@@ -189,8 +189,8 @@ class Accountant:
             # The fastest worker may have been absent for most of the run, which is not this worker's fault.
             shared = self._shared.get(name, _SharedTime())
             shared_saved_s = (pace_s * shared.work * useful_work / all_work - shared.seconds) * amount / others_work
-            has_trained_alone = shared.work < amount
-            is_useless = shared_saved_s < MIN_SAVED_FRACTION * shared.seconds and not has_trained_alone
+            has_trained_alone = amount - shared.work > all_work / 3
+            is_useless = shared_saved_s <= MIN_SAVED_FRACTION * shared.seconds and not has_trained_alone
             is_decided = helps or (is_useless and (is_final or shared.seconds >= MIN_JUDGED_S))
             own_alone_s = paces_s[name] * useful_work if name in paces_s else None
             shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None, own_alone_s)

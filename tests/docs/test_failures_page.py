@@ -106,6 +106,6 @@ def test_quoted_messages_occur_in_the_source(page: Path) -> None:
 
 def test_invented_messages_are_detected() -> None:
     texts = source_strings()
-    assert occurs_in("connection to … lost (…): training continues while reconnecting", texts)
+    assert occurs_in("connection to … lost (…): reconnecting in the background", texts)
     for wrong in ("connection to … gone (…): training on", "suspend", "… … (…)"):
         assert not occurs_in(wrong, texts), wrong

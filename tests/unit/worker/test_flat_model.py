@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+from copy import deepcopy
+from typing import Any
 
 import numpy as np
 import pytest
@@ -215,3 +217,15 @@ def test_every_parameter_is_aligned(dtype: torch.dtype, shared_storage: bool, mo
                 assert np.array_equal(view.gather(view.select(indexer)).values(), before[start:stop])
     view.load_parameters(before[::-1].copy())
     assert np.array_equal(view.read_parameters(), plain_vector(module).numpy())
+
+
+@pytest.mark.parametrize("selected", [None, slice(7, 300), np.arange(1, 400, 3)], ids=["all", "range", "indices"])
+def test_channels_last_model_keeps_its_format_and_the_usual_order_of_coordinates(selected: Any) -> None:
+    usual = nn.Sequential(nn.Conv2d(3, 4, (3, 2)), nn.Conv2d(4, 4, 3, bias=False), nn.Conv2d(4, 5, 3))
+    module = deepcopy(usual).to(memory_format=torch.channels_last)
+    for model in map(FlatModel, (usual, module)):
+        selection = model.select(selected)
+        changes = model.split_by_segment(selection, model.gather(selection).values()[::-1].copy())
+        model.update_values(selection, lambda values, index, chunk, changes=changes: values + changes[index][chunk])
+    assert all(layer.weight.is_contiguous(memory_format=torch.channels_last) for layer in module)
+    torch.testing.assert_close(module.state_dict(), usual.state_dict(), rtol=0, atol=0)

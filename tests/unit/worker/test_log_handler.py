@@ -27,7 +27,7 @@ def test_disconnect_and_reconnect_are_logged_on_their_own_lines_with_tqdm(proces
     script = processes.python("-c", SCRIPT, first.address)
     script.wait_for_output("it/s")
     first.signal(signal.SIGKILL)
-    script.wait_for_output("training continues while reconnecting")
+    script.wait_for_output("reconnecting in the background")
     processes.server("--run-name", "seen", listen=first.address)
     assert script.wait() == 0, script.err
     shown = [line.rpartition("\r")[2] for line in script.err.split("\n")]

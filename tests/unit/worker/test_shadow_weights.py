@@ -278,3 +278,20 @@ def test_workers_end_with_the_same_model_and_shadow_weights(processes: Processes
     assert torch.equal(first, second)
     assert torch.equal(z, first)
     assert torch.equal(other, second)
+
+
+def test_quantized_optimizer_state_is_not_taken_for_a_copy_of_the_weights() -> None:
+    """The moments of torchao 0.18.0 look like float32, but cannot be subtracted (torchao/optim/subclass_8bit.py)."""
+
+    class Quantized(torch.Tensor):
+        def __sub__(self, other: object) -> torch.Tensor:
+            raise NotImplementedError
+
+    model = FlatModel(nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters)
+    optimizer.state.update({p: {"exp_avg": p.detach().clone().as_subclass(Quantized)} for p in model.parameters})
+    with Patches() as patches:
+        model.shadow_weights.watch(patches)
+        optimizer.step()
+        model.round_to_float32()
+    assert not model.shadow_weights.tensors

@@ -69,6 +69,8 @@ class FileGuard(Patches):
         if self._is_restoring or not isinstance(name, str | os.PathLike):
             return []
         root = Path(name).resolve()
+        if root.parent.parent == self._backup_dir.resolve():  # The worker's own state.
+            return []
         files = (path for path in (root, *root.rglob("*")) if path.is_file() and path not in self._backups)
         protected = [path for path in files if self._period[0] <= path.stat().st_mtime < self._period[1]]
         for path in protected:

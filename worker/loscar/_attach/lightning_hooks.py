@@ -9,6 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
@@ -32,7 +33,7 @@ class LightningHooks(TrainerIntegration):
         self._optimizer_steps = 0
         self._holds_global_model = False
         self._has_new_results = False
-        self._limit_val_batches: float | None = None  # The script's value, while validation is turned off.
+        self._is_batch_quiet = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if is_tuning() or not self._select_run():
@@ -55,20 +56,21 @@ class LightningHooks(TrainerIntegration):
         for monitor, state in zip(_monitors(trainer), results or (), strict=False):
             monitor.load_state_dict(state)
         # The classes are patched, because an instance's attribute would be pickled.
+        self._patches.replace(type(trainer.fit_loop.epoch_loop.val_loop), "run", self._validate)
         for cls in set(map(type, _monitors(trainer))):
-            self._patches.replace(cls, "on_train_batch_end", partial(self._unless_quiet, trainer))
+            self._patches.replace(cls, "on_train_batch_end", self._unless_quiet)
             self._patches.replace(cls, "on_train_epoch_end", self._on_monitor_hook)
             self._patches.replace(cls, "on_validation_end", self._on_monitor_hook)
         for cls in set(map(type, trainer.loggers)):
-            self._patches.replace(cls, "log_metrics", partial(self._unless_quiet, trainer))
+            self._patches.replace(cls, "log_metrics", self._unless_quiet)
         trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
 
-    def _unless_quiet(self, trainer: Any, function: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        if not self._is_quiet(trainer.global_step):
+    def _unless_quiet(self, function: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        if not self._is_batch_quiet:
             function(*args, **kwargs)
 
     def _on_monitor_hook(self, hook: Callable[..., None], monitor: Any, trainer: Any, pl_module: Any) -> None:
-        if self._is_quiet(trainer.global_step):
+        if self._is_batch_quiet:
             return
         was_stopping = trainer.should_stop
         hook(monitor, trainer, pl_module)
@@ -104,15 +106,21 @@ class LightningHooks(TrainerIntegration):
         if self._training_session is not None and trainer.global_step != self._optimizer_steps:
             self._optimizer_steps = trainer.global_step
             self._training_session.step()
-        if self._limit_val_batches is not None:
-            trainer.limit_val_batches, self._limit_val_batches = self._limit_val_batches, None
-        if super()._is_quiet(trainer.global_step):
-            trainer.limit_val_batches, self._limit_val_batches = 0, trainer.limit_val_batches
+        self._is_batch_quiet = super()._is_quiet(trainer.global_step)
         trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
 
     def _is_quiet(self, step: int) -> bool:
         """Keep the decision until the next batch, because the monitors fail without a preceding validation."""
-        return self._limit_val_batches is not None
+        return self._is_batch_quiet
+
+    def _validate(self, run: Callable[[Any], Any], loop: Any) -> Any:
+        """Validate unless the trainer is behind. Either way, the next epoch must get the same shuffle."""
+        if self._run.loop is None:
+            return run(loop)
+        for _ in pytree.tree_leaves(loop.trainer.val_dataloaders):
+            torch.empty((), dtype=torch.int64).random_()  # The seed that a loader would draw without LOSCAR.
+        with self._run.loop.random_numbers:
+            return [] if self._is_batch_quiet else run(loop)
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         if trainer.state.fn == "fit" and not trainer.sanity_checking and not self._holds_global_model:

@@ -149,7 +149,9 @@ class WorkSplitter:
         self._mailbox = self._connection.micro_batches
         self._cursor = self._mailbox.cursor
         self._cursor.position = first_step * TICKS_PER_STEP
-        self._applies_first_step = session.status.joined_at_start  # Otherwise the run is past that step.
+        self._applies_first_step = (
+            session.status.joined_at_start or 0 < first_step == self._sync.communicator.status.global_steps
+        )
         self._per_step = 1
         self._hasher = BatchHasher()
         self._current_step: StepFingerprint | None = None

@@ -190,11 +190,11 @@ class RetryPolicy:
                 )
             return
         if self._logged_error is None and is_training:
-            log.warning("connection to %s lost (%s): training continues while reconnecting", target, cause)
+            log.warning("connection to %s lost (%s): reconnecting in the background", target, cause)
         elif self._logged_error is None:
             log.warning("connection to %s lost before training began (%s): reconnecting", target, cause)
         elif self._logged_error is not type(cause) and is_training:
-            log.warning("cannot reconnect to %s yet (%s): training continues while reconnecting", target, cause)
+            log.warning("cannot reconnect to %s yet (%s): reconnecting in the background", target, cause)
         elif self._logged_error is not type(cause):
             log.warning("cannot reconnect to %s yet (%s)", target, cause)
         self._logged_error = type(cause)

@@ -6,8 +6,8 @@ a PyTorch version without one of them causes that error, and not an ImportError.
 The worker also replaces these attributes of other libraries for a while:
 
 - Transformers: `Trainer.train`, `Trainer.training_step`, and `on_evaluate` of early stopping callbacks.
-- Lightning: `Trainer.fit`, `Strategy.training_step`, `LightningModule.log`, the loggers' `log_metrics`, and the hooks
-  of checkpoint and early stopping callbacks.
+- Lightning: `Trainer.fit`, `Strategy.training_step`, `LightningModule.log`, the loggers' `log_metrics`, the
+  validation loop's `run`, and the hooks of checkpoint and early stopping callbacks.
 - safetensors: `serialize_file`.
 - Python: `sys.exit`, `sys.excepthook` and `SystemExit.code`. In a restarted plain loop also `open`, `shutil.rmtree`,
   and the functions of `os` that rename and remove files.

@@ -45,14 +45,15 @@ def test_new_worker_is_not_judged_at_once() -> None:
     assert accountant.estimate_gain(1000.0, None, is_final=False).shares["new"].helps is None
 
 
-def test_slow_worker_is_not_called_unhelpful_while_it_trains_in_place_of_the_fastest() -> None:
+@pytest.mark.parametrize(("fast_batches", "helps"), [(6, False), (8, None)])
+def test_worker_is_judged_only_by_the_time_in_which_the_fastest_trained_too(fast_batches: int, helps: object) -> None:
     accountant = Accountant()
-    record(accountant, "slow", 1, 4.0)
-    record(accountant, "slow", 25, 4.0, at_s=100.0)
-    record(accountant, "fast", 75, 1.0, at_s=100.0)
-    assert accountant.estimate_gain(100.0, None, is_final=False).shares["slow"].helps is False
-    record(accountant, "slow", 50, 4.0, at_s=200.0)
-    assert accountant.estimate_gain(200.0, None, is_final=False).shares["slow"].helps is None
+    for interval in range(1, 21):
+        if interval <= 10:
+            record(accountant, "fast", fast_batches * interval, 1.0, at_s=8.0 * interval)
+        record(accountant, "slow", 2 * interval, 4.0, at_s=8.0 * interval)
+    for is_final in (False, True):
+        assert accountant.estimate_gain(160.0, None, is_final=is_final).shares["slow"].helps is helps
 
 
 def test_work_of_restarted_workers_and_servers_counts_once() -> None:

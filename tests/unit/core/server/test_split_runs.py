@@ -78,9 +78,9 @@ def steps(*digests: int, passes: int = 4, samples: int = 32) -> tuple[StepFinger
         ({"steps": steps(1, 2, 3, 4, 5)}, None),
         ({"steps": steps(1, 9, 9, 4, 9)}, None),
         ({"steps": steps(0, 0, 0, 0, 0)}, None),
-        ({"steps": steps(1, 2, 4, 5, 6)}, "reads different batches from step 3 on"),
-        ({"steps": steps(9, 9, 9, passes=8), "per_step": 8}, None),
-        ({"steps": steps(9, 9, 9, passes=8, samples=64), "per_step": 8}, "has 64 samples in step 1 instead of 32"),
+        ({"steps": steps(1, 3, 4, 5, 6)}, None),
+        ({"steps": steps(9, 9, 9, 9, passes=8), "per_step": 8}, None),
+        ({"steps": steps(9, 9, 9, 9, passes=8, samples=64), "per_step": 8}, "has 64 samples in step 4 instead of 32"),
         ({"total_steps": 50}, "takes 50 steps instead of 100"),
     ],
 )
@@ -138,9 +138,9 @@ def test_worker_with_other_training_settings_is_refused_before_it_gets_work(name
 
 def test_refused_worker_does_not_delay_the_end() -> None:
     server = start(1, 2)
-    report(server, 1, steps=steps(1, 2, 3))
-    report(server, 2, steps=steps(9, 9, 9, passes=8, samples=64), per_step=8)
-    assert "same batch size and accumulation on all machines" in str(server.error(2))
+    report(server, 1, steps=steps(1, 2, 3, 4))
+    report(server, 2, steps=steps(9, 9, 9, 9, passes=8, samples=64), per_step=8)
+    assert "product of batch size and accumulation on all machines" in str(server.error(2))
     report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
     for _ in ("open round", "final round"):
         server.contribute(1)
@@ -234,12 +234,12 @@ def test_hung_worker_delays_the_end_by_the_round_timeout_and_its_micro_batches_a
         report(server, 1, position=2 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4, 5, 6), lookahead_s=0.0)
         server.now += 6
     assert server.machine.ending.stop_reason == "the script of worker w2 has stood still for 12 s"
-    server.send(2, Leave(LeaveReason.LEFT))
+    server.send(2, Leave(LeaveReason.LEFT))  # It has never sent its one update.
     for _ in ("open round", "final round"):
         server.contribute(1)
-    assert log(server).count("micro-batches: 5 trained, 1 repeated, 3 never trained") == 1
-    assert server.last(1, LogMessage) == LogMessage("micro-batches: 5 trained, 1 repeated, 3 never trained")
-    assert build_status(server.machine, server.now).micro_batches == {"trained": 5, "repeated": 1, "never_trained": 3}
+    assert log(server).count("micro-batches: 4 trained, 1 repeated, 4 never trained") == 1
+    assert server.last(1, LogMessage) == LogMessage("micro-batches: 4 trained, 1 repeated, 4 never trained")
+    assert build_status(server.machine, server.now).micro_batches == {"trained": 4, "repeated": 1, "never_trained": 4}
 
 
 def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:

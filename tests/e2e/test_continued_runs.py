@@ -1,0 +1,142 @@
+"""Tests of two machines that stop, continue and join under `loscar launch` and `loscar join`."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+import continued_script
+import pytest
+import torch
+from continued_script import EPOCH_STEPS, PATIENCE, STEPS
+from processes import Process, Processes, descendants, wait_until
+
+from loscar_core.errors import ConfigError, IncompleteRunError
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+WAIT_S = 120
+
+
+class Machine:
+    """A directory in which `continued_script.py` runs up to a given step."""
+
+    process: Process
+
+    def __init__(self, processes: Processes, directory: Path, kind: str = "plain", *arguments: str) -> None:
+        pytest.importorskip({"trainer": "transformers", "lightning": "pytorch_lightning"}.get(kind, "torch"))
+        directory.mkdir()
+        self.directory = directory
+        self.command = sys.executable, continued_script.__file__, kind, *arguments
+        self._processes = processes
+
+    def start(self, *arguments: str) -> None:
+        name = "--name", self.directory.name
+        self.process = self._processes.loscar(*arguments, *name, "--", *self.command, cwd=self.directory)
+
+    def launch(self, *options: str) -> str:
+        self.start("launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *options)
+        self.process.wait_for_output("Dashboard:", WAIT_S)
+        return str(re.findall(r"loscar://[^\s']+", self.process.err)[0])
+
+    def allow(self, step: int = STEPS) -> None:
+        (self.directory / "limit").write_text(str(step))
+
+    def wait_at(self, step: int) -> None:
+        def has_arrived() -> bool:
+            assert self.process.popen.poll() is None, self.process.err
+            return (self.directory / f"waiting-{step}").exists()
+
+        wait_until(has_arrived, f"{self.directory.name} reaches step {step}", WAIT_S)
+
+    def stop(self, *, loses_power: bool) -> None:
+        if loses_power:
+            for process in descendants(self.process.pid):
+                process.kill()
+        else:
+            os.killpg(self.process.pid, signal.SIGINT)
+        assert self.process.wait(WAIT_S) != 0
+        assert "Finished" not in self.process.err
+
+    def result(self, *statuses: int) -> Any:
+        assert self.process.wait(WAIT_S) in (0, *statuses), self.process.err
+        return torch.load(self.directory / "result.pt")
+
+
+@pytest.mark.parametrize(("kind", "seed"), [*(("plain", seed) for seed in range(4)), ("trainer", 4), ("lightning", 5)])
+def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
+    kind: str, seed: int, processes: Processes, tmp_path: Path
+) -> None:
+    generator = random.Random(seed)
+    first, second = (Machine(processes, tmp_path / name, kind) for name in "ab")
+    running: list[Machine] = []
+    has_lost_power = False
+    for step in [*sorted(generator.sample(range(8, STEPS - 5, 7), 2)), STEPS]:
+        first.allow(step)
+        second.allow(step)
+        if first not in running:
+            url = first.launch("--checkpoint-every", "1s", "--recovery-timeout", "3s")
+            running.append(first)
+        if second not in running and step < STEPS and generator.random() < 0.8:
+            second.start("join", url)
+            running.append(second)
+        if step < STEPS:
+            for machine in running:
+                machine.wait_at(step)
+            loses_power = generator.random() < 0.3
+            has_lost_power |= loses_power
+            running.pop(generator.randrange(len(running))).stop(loses_power=loses_power)
+
+    result = first.result(IncompleteRunError.exit_code)
+    assert result["steps"] == STEPS
+    num_absent = int((result["model"]["marks"].abs() < 1e-4).sum())
+    num_reported = sum(map(int, re.findall(r"The model lacks (\d+) of", first.process.err)))
+    print(f"{num_absent} steps are absent, and {num_reported} are reported; power failure: {has_lost_power}")
+    assert num_absent <= num_reported <= num_absent + STEPS // 5, first.process.err
+    assert ("Finished" in first.process.err) == (num_reported == 0)
+    assert (first.process.wait() == 0) == (num_reported <= 1)
+
+
+@pytest.mark.parametrize("own_best_epoch", [2, 9])
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_early_stopping_ends_all_trainers_at_the_step_of_the_launching_machine(
+    kind: str, own_best_epoch: int, processes: Processes, tmp_path: Path
+) -> None:
+    first = Machine(processes, tmp_path / "a", kind, "4")
+    second = Machine(processes, tmp_path / "b", kind, str(own_best_epoch))
+    second.start("join", first.launch("--min-workers", "2"))
+    assert first.result()["steps"] == (4 + PATIENCE) * EPOCH_STEPS
+    torch.testing.assert_close(second.result(), first.result(), rtol=0, atol=0)
+    assert "Finished" in first.process.err
+
+
+def test_joiner_whose_loop_ends_first_saves_without_waiting_for_the_run(processes: Processes, tmp_path: Path) -> None:
+    first, second = Machine(processes, tmp_path / "a"), Machine(processes, tmp_path / "b", "plain", "1")
+    first.allow(STEPS - 1)
+    second.start("join", first.launch("--min-workers", "2"))
+    assert second.result()["steps"] == (1 + PATIENCE) * EPOCH_STEPS
+    assert "the run continues on the other machines" in second.process.err
+    first.allow()
+    assert first.result(IncompleteRunError.exit_code)["steps"] == STEPS
+
+
+@pytest.mark.ci
+def test_mistyped_joiner_is_refused_although_it_is_ready_first(processes: Processes, tmp_path: Path) -> None:
+    first, second = (Machine(processes, tmp_path / name) for name in "ab")
+    (first.directory / "asyncio.py").write_text("raise ImportError('the server must not import this file')")
+    path = str(Path(continued_script.__file__).parent)
+    mistyped = f"import sys; sys.path.append({path!r}); import continued_script as s; s.Script(rate=2.0).plain()"
+    second.command = sys.executable, "-c", mistyped
+    first.allow(0)
+    second.start("join", first.launch())
+    second.process.wait_for_output("waiting until worker a begins to train", WAIT_S)
+    first.allow(STEPS - 1)
+    assert second.process.wait(WAIT_S) == ConfigError.exit_code
+    assert "lr is 2.0 instead of 0.02" in second.process.err
+    first.allow()
+    assert first.result()["model"]["marks"].all()

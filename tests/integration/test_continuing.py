@@ -1,0 +1,217 @@
+"""Tests of scripts that are stopped and started again, or that differ from the run which they join."""
+
+from __future__ import annotations
+
+import gc
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from continued_script import EPOCH_STEPS, STEPS, Script
+from processes import Processes, status_of
+from safetensors.torch import save_file
+from torch import nn
+from torch.optim import SGD, Adam
+from torch.utils.data import DataLoader, default_collate
+
+import loscar
+from loscar._attach.file_guard import FileGuard
+from loscar_core.errors import ConfigError
+
+pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
+
+IN_CI = [pytest.mark.slow, pytest.mark.ci, pytest.mark.filterwarnings("ignore")]
+TRAINERS = [pytest.param(kind, marks=IN_CI) for kind in ("trainer", "lightning")]
+
+
+@pytest.fixture
+def address(processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.chdir(tmp_path)
+    return processes.server("--min-workers", "1", "--split-work").address
+
+
+def run(address: str | None, kind: str = "plain", **settings: Any) -> Script:
+    """Start the script, in a run or alone, and return when it has ended or was interrupted."""
+    pytest.importorskip({"trainer": "transformers", "lightning": "pytorch_lightning"}.get(kind, "torch"))
+    handler = signal.getsignal(signal.SIGINT)  # Lightning ignores the signal after an interrupt.
+    with suppress(KeyboardInterrupt, SystemExit), loscar.attach(address, name="w") if address else nullcontext():
+        script = Script(**settings)
+        getattr(script, kind)()
+    signal.signal(signal.SIGINT, handler)
+    return script
+
+
+@pytest.mark.parametrize("kind", ["plain", *TRAINERS])
+def test_continued_script_ends_with_the_model_of_an_uninterrupted_one(kind: str, address: str) -> None:
+    """Each validation of Lightning 2.6 draws a seed for its loader, which must not change the later shuffles."""
+    starts = [run(address, kind, interrupt_at=step) for step in (22, 40, None)]
+    assert status_of(address).micro_batches == {"trained": STEPS, "repeated": 0, "never_trained": 0}
+    assert not list(Path().glob(".loscar/state-*"))
+    alone = run(None, kind)
+    assert [step for start in starts for step in start.evaluated] == alone.evaluated
+    torch.testing.assert_close(starts[-1].model.state_dict(), alone.model.state_dict())
+
+
+@pytest.mark.parametrize("kind", TRAINERS)
+def test_continued_trainer_remembers_its_best_checkpoint_and_its_patience(kind: str, address: str) -> None:
+    """With `save_total_limit`, Transformers 5.23 spares only the checkpoint that its state names as the best."""
+    run(address, kind, best_epoch=4, interrupt_at=6 * EPOCH_STEPS + 2)
+    continued = run(address, kind, best_epoch=4)
+    assert continued.evaluated == [7 * EPOCH_STEPS]
+    assert str(4 * EPOCH_STEPS) in continued.best_file
+    assert Path(continued.best_file).exists()
+
+
+@pytest.mark.parametrize(
+    ("interrupt_at", "settings", "message"),
+    [
+        (42, {}, "has ended at step 20 while it skipped.*is_catching_up"),
+        (20, {}, "has ended at step 20 while it skipped"),
+        (42, {"patience": 99, "plateau_factor": 0.5}, "has set a learning rate of"),
+        (42, {"rate": 0.01}, "cannot continue this run: the optimizer's lr is 0.01 instead of 0.02"),
+    ],
+)
+def test_loop_that_deviates_while_it_skips_is_stopped_and_the_run_can_continue(
+    interrupt_at: int, settings: dict[str, Any], message: str, address: str
+) -> None:
+    run(address, interrupt_at=interrupt_at)
+    files = {path: path.read_bytes() for path in Path().glob("*.pt")}
+    with pytest.raises(ConfigError, match=message):
+        run(address, asks=False, **settings)
+    assert files == {path: path.read_bytes() for path in files}
+    assert run(address).model.marks.all()
+
+
+def test_best_checkpoint_that_a_continued_loop_replaces_is_kept(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    run(address, best_epoch=2, patience=99, interrupt_at=32)
+    best = Path("best.pt").read_bytes()
+    run(address, best_epoch=2, patience=99)
+    [message] = (message for message in caplog.messages if "replaces" in message)
+    assert Path(message.split()[-1]).read_bytes() == best
+
+
+CHANGES: dict[str, Callable[[Path], object]] = {
+    "torch": lambda path: torch.save(1, f=path),
+    "safetensors": lambda path: save_file({"x": torch.ones(1)}, str(path)),
+    "numpy": lambda path: np.save(path, 1),
+    "text": lambda path: path.write_text("new"),
+    "copy": lambda path: shutil.copy(__file__, path),
+    "replace": lambda path: os.replace(shutil.copy(__file__, path.parent), path),
+    "rename": lambda path: path.rename(path.with_name("previous")),
+    "unlink": lambda path: path.unlink(),
+    "rmtree": lambda path: shutil.rmtree(path.parent),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_file_that_a_skipping_loop_destroys_is_put_back(change: str, tmp_path: Path) -> None:
+    path = tmp_path / "checkpoint" / "model.npy"
+    path.parent.mkdir()
+    path.write_text("old")
+    SGD([torch.zeros(1)])  # As in every script, this imports the compiler, which the patches need.
+    with FileGuard((0, time.time()), tmp_path / "backups", lambda: True):
+        CHANGES[change](path)
+        assert not path.exists() or path.read_bytes() != b"old"
+    assert path.read_bytes() == b"old"
+
+
+def fit(model: nn.Module, batches: Any, epochs: range = range(2)) -> None:
+    optimizer = Adam(model.parameters(), 0.01)
+    for epoch in epochs:
+        for inputs in batches:
+            optimizer.zero_grad()
+            model(inputs).square().mean().backward()
+            optimizer.step()
+        torch.save(model.state_dict(), "last.pt")
+        if Path(f"interrupt-{epoch}").exists():
+            Path(f"interrupt-{epoch}").unlink()
+            raise KeyboardInterrupt
+
+
+def interrupt(address: str, batches: Any, epochs: range = range(2)) -> None:
+    Path("interrupt-0").touch()
+    with pytest.raises(KeyboardInterrupt), loscar.attach(address, name="w"):
+        fit(nn.Linear(4, 1), batches, epochs)
+
+
+@pytest.mark.parametrize("loads_weights", [True, False])
+def test_script_that_resumes_at_a_later_epoch_trains_all_of_it_or_is_refused(loads_weights: bool, address: str) -> None:
+    batches = torch.randn(8, 2, 4)
+    interrupt(address, batches, range(5))
+    refusal = pytest.raises(ConfigError, match=r"the loop is range\(1, 5\) instead of range\(0, 5\)")
+    with nullcontext() if loads_weights else refusal, loscar.attach(address, name="w"):
+        model = nn.Linear(4, 1)
+        if loads_weights:
+            model.load_state_dict(torch.load("last.pt"))
+        fit(model, batches, range(1, 5))
+        assert status_of(address).micro_batches == {"trained": 40, "repeated": 0, "never_trained": 0}
+
+
+def augment(samples: Any) -> Any:
+    """Albumentations 2 has a generator of its own, which no global seed reaches (core/composition.py)."""
+    return default_collate(samples) + np.random.default_rng().normal()
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ({"collate_fn": augment}, None),
+        pytest.param({"collate_fn": augment, "num_workers": 1}, None, marks=pytest.mark.slow),
+        ({"shuffle": True}, None),
+        ({"dataset": torch.rand(64, 4)}, "other samples than the run's at the same indices"),
+        ({"dataset": torch.rand(68, 4)}, "dataset has 68 samples instead of 64"),
+        ({"batch_size": 2}, "has 2 samples in step .* instead of 4"),
+    ],
+)
+def test_only_different_data_is_refused_and_only_a_different_order_is_reported(
+    change: dict[str, Any], error: str | None, address: str
+) -> None:
+    options: dict[str, Any] = {"dataset": torch.randn(64, 4), "batch_size": 4}
+    interrupt(address, DataLoader(**options))
+    with pytest.raises(ConfigError, match=error) if error else nullcontext(), loscar.attach(address, name="w"):
+        fit(nn.Linear(4, 1), DataLoader(**options | change))
+    assert ("about 16 of the 64 samples" in str(status_of(address).warnings)) == ("shuffle" in change)
+
+
+@pytest.mark.parametrize("is_same_model", [False, True])
+def test_second_training_runs_alone_with_one_message(
+    is_same_model: bool, address: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    tracer, batches, model = sys.gettrace(), torch.randn(8, 2, 4), None
+    with loscar.attach(address):
+        for _ in range(3):
+            model = model if is_same_model and model else nn.Linear(4, 1)
+            before = model.weight.clone()
+            fit(model, batches)
+            assert not torch.equal(model.weight, before)
+            assert sys.gettrace() is tracer
+    assert caplog.text.count("trains again after the end of the run") == 1
+
+
+def test_loop_without_an_optimizer_is_refused_within_its_first_steps(address: str) -> None:
+    gc.collect()
+    model, steps = nn.Linear(4, 1), iter(range(100))
+    with pytest.raises(ConfigError, match="no PyTorch optimizer"), loscar.attach(address):  # noqa: PT012
+        for _ in steps:
+            model(torch.ones(4)).sum().backward()
+            for parameter in model.parameters():
+                parameter.data -= 0.1 * parameter.grad
+    assert next(steps) <= 8
+
+
+def test_opacus_is_refused_by_name(address: str) -> None:
+    """The accountant of Opacus 1.6.0 counts the steps of its own process (opacus/accountants/accountant.py)."""
+    model = nn.Linear(4, 1)
+    optimizer = type("DPOptimizer", (SGD,), {"__module__": "opacus.optimizers.optimizer"})(model.parameters())
+    with pytest.raises(ConfigError, match="Opacus is not supported"), loscar.attach(address):
+        optimizer.step()
