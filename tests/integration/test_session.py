@@ -186,7 +186,7 @@ def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytes
         trainer.train()
         with session.global_model():
             assert is_final()
-        trainer.train()
+        trainer.model(torch.randn(4, 6))  # This changes the statistics without a step.
         assert not is_final()
         addresses = {p.data_ptr() for p in trainer.model.parameters()}
         replica_ref = weakref.ref(engine_of(session).replica.vector)

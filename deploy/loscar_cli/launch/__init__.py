@@ -1,1 +1,1 @@
-"""Starts and supervises processes, for `loscar launch`, `loscar join -- COMMAND` and `loscar run`."""
+"""Starts and supervises processes, for `loscar launch` and `loscar join -- COMMAND`."""

@@ -107,7 +107,7 @@ def warn_about_missing_hook(command_pid: int, has_joined: Callable[[], bool]) ->
 def _has_torch_without_hook(pid: int) -> bool:
     try:
         process = psutil.Process(pid)
-        has_torch = any("libtorch_python" in mapping.path for mapping in process.memory_maps())
-        return has_torch and not any(file.path.endswith(HOOK_PATH_SUFFIX) for file in process.open_files())
+        has_hook = any(file.path.endswith(HOOK_PATH_SUFFIX) for file in process.open_files())
+        return not has_hook and any("libtorch_python" in mapping.path for mapping in process.memory_maps())
     except (psutil.Error, OSError, AttributeError):  # macOS does not list a process's libraries.
         return False

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "605e9ad02aa606f6c1150cae7701c1f1cdf054e0b0a23480442ddfa5537f4e93"
+SHA256 = "d8d0e5b794f3bb632eeb4f7976e70368686d781f2867b74fe0657bfe70f369f8"

@@ -49,7 +49,8 @@ def test_changed_training_starts_a_new_run_unless_the_old_one_is_named(
     name, is_new, note = history.select(invocation, None)
     assert (name, is_new) == ("run-2", True)
     assert reason in str(note)
-    assert history.select(invocation, "run-1") == ("run-1", False, None)
+    assert history.select(invocation, "run-1")[:2] == ("run-1", False)
+    assert "Resuming run-1 although" in str(history.select(invocation, "run-1").note)
 
 
 def test_name_of_a_deleted_run_is_not_used_again(history: RunHistory) -> None:

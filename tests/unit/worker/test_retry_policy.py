@@ -79,7 +79,7 @@ def test_streams_with_progress_reconnect_at_once_and_are_logged_rarely(caplog: p
         assert streams.run(StreamCut(0.5, 1 << 20, 1 << 19), made_progress=True) == 0
     assert len(caplog.messages) == 9
     assert caplog.text.count(UPLOAD_ADVICE) == 1
-    assert "training continues" not in caplog.text
+    assert "in the background" not in caplog.text
 
 
 @pytest.mark.parametrize(

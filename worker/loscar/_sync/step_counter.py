@@ -67,9 +67,9 @@ class StepCounter:
         # After the run has finished, every step is undone at once, so that the model can be saved at any time.
         if is_due or self._is_finished():
             self.thread_id = threading.get_ident()
-            self._has_counted = True
             after_backward(self._count_optimizer_step)
 
     def _count_optimizer_step(self) -> None:
         self._count_step()
+        self._has_counted = True
         self.keeps_edits = self._is_finished()
