@@ -75,28 +75,28 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     generator = random.Random(seed)
     first, second = (Machine(processes, tmp_path / name, kind) for name in "ab")
     running: list[Machine] = []
-    has_lost_power = False
-    for step in [*sorted(generator.sample(range(8, STEPS - 5, 7), 2)), STEPS]:
+    # The last steps are held back, so that a restarted machine does not find the run finished.
+    for step in [*sorted(generator.sample(range(7, STEPS - 10, EPOCH_STEPS), 2)), STEPS - 2]:
         first.allow(step)
         second.allow(step)
         if first not in running:
             url = first.launch("--checkpoint-every", "1s", "--recovery-timeout", "3s")
             running.append(first)
-        if second not in running and step < STEPS and generator.random() < 0.8:
+        if second not in running and generator.random() < 0.8:
             second.start("join", url)
             running.append(second)
-        if step < STEPS:
-            for machine in running:
-                machine.wait_at(step)
-            loses_power = generator.random() < 0.3
-            has_lost_power |= loses_power
-            running.pop(generator.randrange(len(running))).stop(loses_power=loses_power)
+        for machine in running:
+            machine.wait_at(step)
+        if step < STEPS - 2:
+            running.pop(generator.randrange(len(running))).stop(loses_power=generator.random() < 0.3)
+    first.allow()
+    second.allow()
 
     result = first.result(IncompleteRunError.exit_code)
     assert result["steps"] == STEPS
     num_absent = int((result["model"]["marks"].abs() < 1e-4).sum())
     num_reported = sum(map(int, re.findall(r"The model lacks (\d+) of", first.process.err)))
-    print(f"{num_absent} steps are absent, and {num_reported} are reported; power failure: {has_lost_power}")
+    print(f"{num_absent} steps are absent, and {num_reported} are reported")
     assert num_absent <= num_reported <= num_absent + STEPS // 5, first.process.err
     assert ("Finished" in first.process.err) == (num_reported == 0)
     assert (first.process.wait() == 0) == (num_reported <= 1)

@@ -231,7 +231,7 @@ def test_lightning_validates_and_saves_the_global_model(processes: Processes, li
             if local_values and not trainer.should_stop:
                 assert not np.array_equal(local_values[-1], module.inner.vector())
 
-        def on_validation_end(self, *_: object) -> None:
+        def on_train_batch_start(self, *_: object) -> None:
             assert not local_values or np.array_equal(local_values[-1], module.inner.vector())
 
     module.validation_step = lambda batch: module.log("loss", module.inner(**batch)["loss"])

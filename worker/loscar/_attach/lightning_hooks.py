@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -55,15 +56,17 @@ class LightningHooks(TrainerIntegration):
         results = self._join(pl_module, trainer.optimizers[0], metadata, make_loop, trainer.global_step)
         for monitor, state in zip(_monitors(trainer), results or (), strict=False):
             monitor.load_state_dict(state)
+        self._patches.replace(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, trainer))
+        if self.session is not None and self._run.loop is None:  # The run does not split the work.
+            trainer.should_stop = trainer.should_stop or self.session.finished
+            return
         # The classes are patched, because an instance's attribute would be pickled.
-        self._patches.replace(type(trainer.fit_loop.epoch_loop.val_loop), "run", self._validate)
         for cls in set(map(type, _monitors(trainer))):
             self._patches.replace(cls, "on_train_batch_end", self._unless_quiet)
             self._patches.replace(cls, "on_train_epoch_end", self._on_monitor_hook)
             self._patches.replace(cls, "on_validation_end", self._on_monitor_hook)
         for cls in set(map(type, trainer.loggers)):
             self._patches.replace(cls, "log_metrics", self._unless_quiet)
-        trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
 
     def _unless_quiet(self, function: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         if not self._is_batch_quiet:
@@ -97,7 +100,6 @@ class LightningHooks(TrainerIntegration):
         return checkpoint.get("callbacks", {}).get(self.state_key) or None
 
     def on_train_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
-        self._restore_local_model()
         if self._has_new_results:
             self._has_new_results = False
             self._save_results(trainer.global_step, [monitor.state_dict() for monitor in _monitors(trainer)])
@@ -113,30 +115,23 @@ class LightningHooks(TrainerIntegration):
         """Keep the decision until the next batch, because the monitors fail without a preceding validation."""
         return self._is_batch_quiet
 
-    def _validate(self, run: Callable[[Any], Any], loop: Any) -> Any:
+    def _validate(self, trainer: Any, run: Callable[[], Any]) -> Any:
         """Validate unless the trainer is behind. Either way, the next epoch must get the same shuffle."""
-        if self._run.loop is None:
-            return run(loop)
-        for _ in pytree.tree_leaves(loop.trainer.val_dataloaders):
-            torch.empty((), dtype=torch.int64).random_()  # The seed that a loader would draw without LOSCAR.
-        with self._run.loop.random_numbers:
-            return [] if self._is_batch_quiet else run(loop)
-
-    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        if trainer.state.fn == "fit" and not trainer.sanity_checking and not self._holds_global_model:
+        if self._run.loop is not None:
+            for _ in pytree.tree_leaves(trainer.val_dataloaders):
+                torch.empty((), dtype=torch.int64).random_()  # The seed that a loader would draw without LOSCAR.
+        if self._is_batch_quiet:
+            return []
+        # This encloses all callbacks' hooks, some of which swap their own averaged weights in and out.
+        with self._run.global_model_scope, self._run.loop.random_numbers if self._run.loop else nullcontext():
             self._holds_global_model = self._load_global_model()
+            results = run()
+        self._holds_global_model = False
+        return results
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
-        # The global model stays, because a later callback may still have its averaged weights swapped in.
         if not trainer.sanity_checking:
             self._report_validation(trainer.callback_metrics)
-
-    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        self._restore_local_model()
-
-    def _restore_local_model(self) -> None:
-        self._holds_global_model = False
-        self._run.global_model_scope.close()
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         self._has_new_results = True
@@ -146,7 +141,6 @@ class LightningHooks(TrainerIntegration):
                 tensors.update(pytree.tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), dict(tensors)))
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        self._restore_local_model()
         self._run.finish_training()  # Before the last checkpoint is written.
         self._close()  # Keep any changes that other callbacks make to the model.
 
