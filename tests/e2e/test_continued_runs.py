@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import continued_script
+import psutil
 import pytest
 import torch
 from continued_script import EPOCH_STEPS, PATIENCE, STEPS
@@ -56,7 +57,7 @@ class Machine:
 
     def stop(self, *, loses_power: bool) -> None:
         if loses_power:
-            for process in descendants(self.process.pid):
+            for process in [psutil.Process(self.process.pid), *descendants(self.process.pid)]:
                 process.kill()
         else:
             os.killpg(self.process.pid, signal.SIGINT)

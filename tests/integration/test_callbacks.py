@@ -231,6 +231,10 @@ def test_lightning_validates_and_saves_the_global_model(processes: Processes, li
             if local_values and not trainer.should_stop:
                 assert not np.array_equal(local_values[-1], module.inner.vector())
 
+        def on_save_checkpoint(self, trainer: Any, _: object, checkpoint: Any) -> None:
+            if state := checkpoint["callbacks"].get("LoscarCallback"):  # Saving merges the waiting averages.
+                local_values.append(state["local_parameters"].numpy())
+
         def on_train_batch_start(self, *_: object) -> None:
             assert not local_values or np.array_equal(local_values[-1], module.inner.vector())
 

@@ -214,7 +214,7 @@ def test_workers_survive_a_server_crash_and_save_after_a_stop(processes: Process
 
 
 @pytest.mark.slow
-def test_sharded_run_refuses_only_the_worker_with_larger_steps(processes: Processes, tmp_path: Path) -> None:
+def test_sharded_run_refuses_only_the_worker_with_another_loop(processes: Processes, tmp_path: Path) -> None:
     flags = "--min-workers", "1", "--run-name", "sharded", "--steps", str(STEPS)
     first = processes.server(*flags, "--shard", "0/2")
     second = processes.server(*flags, "--shard", "1/2")
@@ -225,7 +225,7 @@ def test_sharded_run_refuses_only_the_worker_with_larger_steps(processes: Proces
     wait_until(lambda: (status_of(address).progress or 0) > 5 / STEPS, "the server knows the loop", WORKER_DEADLINE_S)
     other = fleet.start("other", ACCUMULATION="6")
     assert other.wait(WORKER_DEADLINE_S) == ConfigError.exit_code, other.err
-    assert "has 48 samples in step" in other.err
+    assert "the loop is range(0, 8) instead of range(0, 4)" in other.err
     (tmp_path / "other.started").touch()
     [record] = fleet.results("a")
     assert len(record["trained"]) > 0.7 * STEPS * ACCUMULATION
