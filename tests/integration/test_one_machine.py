@@ -137,4 +137,4 @@ def test_killed_run_resumes_without_omitting_steps(
     weights, loss = read_result(tmp_path)
     if resumes_itself:
         torch.testing.assert_close(weights, expected, rtol=0, atol=1e-6)
-    assert loss < 1.2 * expected_loss  # The optimizer may have lost its state.
+    assert loss < 1.02 * expected_loss

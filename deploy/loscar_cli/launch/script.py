@@ -203,6 +203,8 @@ class ScriptWorkers:
                 running.remove(worker)
                 status = worker.read_exit_status()
                 first_failure = first_failure or status
+                if running and worker is self._workers[0] and not worker.joined_marker.exists():
+                    self.stop(signal.SIGTERM)  # The others would wait for their lead forever.
                 if status and worker.log_file is not None and self.stop_signal is None:
                     log.error("worker %s failed with exit code %d; see %s", worker.name, status, worker.log_file)
         return first_failure

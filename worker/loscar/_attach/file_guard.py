@@ -43,6 +43,7 @@ class FileGuard(Patches):
         self._backups: dict[Path, Path] = {}
         self._handles: WeakValueDictionary[Path, IO[Any]] = WeakValueDictionary()
         self._is_restoring = False
+        self._has_logged = False
         self.callback(self.restore)
         for module in (builtins, io):
             self.replace(module, "open", self._on_open)
@@ -93,6 +94,9 @@ class FileGuard(Patches):
                     path.parent.mkdir(parents=True, exist_ok=True)
                     shutil.move(backup, path)
                     backup.parent.rmdir()
+                    if not self._has_logged:
+                        log.info("keeping %s and any other file that the script replaces in steps that it skips", path)
+                    self._has_logged = True
                 del self._backups[path]
         finally:
             self._is_restoring = False

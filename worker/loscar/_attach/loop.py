@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 import sys
 import threading
 import time
@@ -272,6 +273,7 @@ class ScriptLoop(Loop):
         self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
         self._may_have_ended = False  # Whether the script is between two passes.
         self._has_epochs_left = False  # At the last skipped step.
+        self._owner = os.getpid(), threading.get_ident()
         self._files: FileGuard | None = None
         self._run_id = session.status.run_id
         self._loops = TrainingLoops(history.setup_stacks, history.started_at)
@@ -364,18 +366,20 @@ class ScriptLoop(Loop):
         splitter = self._splitter
         if splitter is None or not self._may_have_ended or self._history.is_interrupted:
             return
-        # With --steps, the user has said that the script goes on, for example with a second loop.
-        if threading.get_ident() != self._patches.thread_id or self._step < (splitter.expected_steps or 0):
+        if (os.getpid(), threading.get_ident()) != self._owner:  # A loader's forked process has the same call stack.
+            return
+        if self._step < (splitter.expected_steps or 0):  # The user has said that the script goes on.
             return
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
         is_expected_end = is_save and self._step == splitter.expected_steps and not self._num_computed
         if is_expected_end or not self._loops.may_step_again():
-            self.finish()
+            with torch.inference_mode(mode=False):
+                self.finish()
 
     def _on_write(self, write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._on_read(is_save=True)
         splitter = self.splitter
-        if splitter is not None and not self.is_behind:
+        if splitter is not None and not self.is_behind and os.getpid() == self._owner[0]:
             splitter.local_state.record_position(self._optimizer, f"{self._run_id}:{self._step}")
             if splitter.has_peers and self._saved_at_step is None:
                 log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
