@@ -97,7 +97,6 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     assert result["steps"] == STEPS
     num_absent = int((result["model"]["marks"].abs() < 1e-4).sum())
     num_reported = sum(map(int, re.findall(r"The model lacks (\d+) of", first.process.err)))
-    print(f"{num_absent} steps are absent, and {num_reported} are reported")
     assert num_absent <= num_reported <= num_absent + STEPS // 5, first.process.err
     assert ("Finished" in first.process.err) == (num_reported == 0)
     assert (first.process.wait() == 0) == (num_reported <= 1)
@@ -141,3 +140,20 @@ def test_mistyped_joiner_is_refused_although_it_is_ready_first(processes: Proces
     assert "lr is 2.0 instead of 0.02" in second.process.err
     first.allow()
     assert first.result()["model"]["marks"].all()
+
+
+def test_server_outlives_a_short_absence_of_its_last_worker(processes: Processes, tmp_path: Path) -> None:
+    first, second = (Machine(processes, tmp_path / name) for name in "ab")
+    for machine in (first, second):
+        machine.allow(12)
+    second.start("join", first.launch("--worker-timeout", "4s"))
+    second.wait_at(12)
+    (first.directory / "limit").write_text("no number, so the script fails")
+    first.process.wait_for_output("the other machines continue", WAIT_S)
+    os.killpg(second.process.pid, signal.SIGSTOP)
+    try:
+        first.process.wait_for_output("b left", WAIT_S)
+    finally:
+        os.killpg(second.process.pid, signal.SIGCONT)
+    second.allow()
+    assert second.result()["steps"] == STEPS

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.run_history import Invocation, RunHistory
+from loscar_cli.tls import join_urls
 from loscar_core.errors import ConfigError
 
 COMMAND = ["python", "train.py", "--config=run.yaml", "--out", "result.json"]
@@ -101,3 +104,12 @@ def test_edited_module_starts_a_new_run(history: RunHistory) -> None:
     history.record("run-1", Invocation.describe(command, {}))
     Path("train.py").write_text("second")
     assert history.select(Invocation.describe(command, {}), None).is_new
+
+
+def test_join_url_has_the_address_of_the_lan_beside_that_of_a_vpn(monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "192.168.1.20", "eth1": "10.0.0.2", "tun0": "10.8.0.6"}
+    addresses = {name: [SimpleNamespace(family=socket.AF_INET, address=host)] for name, host in hosts.items()}
+    monkeypatch.setattr("psutil.net_if_addrs", lambda: addresses)
+    monkeypatch.setattr("psutil.net_if_stats", lambda: {name: SimpleNamespace(isup=name != "eth1") for name in hosts})
+    monkeypatch.setattr(join_urls, "_outbound_address", lambda: hosts["tun0"])
+    assert join_urls.advertised_addresses("0.0.0.0:7", None) == "10.8.0.6:7,192.168.1.20:7"
