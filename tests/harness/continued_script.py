@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -47,6 +48,7 @@ class Script:
     best_epoch: int = EPOCHS
     interrupt_at: int | None = None
     asks: bool = True
+    has_epoch_hook: bool = False
     patience: int = PATIENCE
     plateau_factor: float = 1.0
     rate: float = 0.02
@@ -61,7 +63,7 @@ class Script:
         self.model.linear.register_forward_hook(lambda *_, pass_s=self.pass_s: time.sleep(pass_s))
         self.samples: Any = [{"inputs": x} for x in torch.randn(8 * EPOCH_STEPS, 4)]
         groups = [{"params": self.model.linear.parameters()}, {"params": [self.model.marks], "betas": (0.0, 0.0)}]
-        self.optimizer = torch.optim.Adam(groups, self.rate)
+        self.optimizer = torch.optim.Adam(groups, np.float64(self.rate))  # As after a schedule that uses NumPy.
 
     def before_step(self, step: int) -> None:
         self.steps = step + 1
@@ -76,6 +78,9 @@ class Script:
         # With several machines, the evaluated model lags by a varying number of steps.
         trained = max(self.steps, int(self.model.marks.count_nonzero()))
         return abs(trained / EPOCH_STEPS - self.best_epoch)
+
+    def save_snapshot(self, loss: object) -> None:
+        torch.save((loss, self.model.state_dict()), f"snapshot-{self.steps}.pt")
 
     def plain(self) -> None:
         best, num_bad = float("inf"), 0
@@ -114,8 +119,12 @@ class Script:
             def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
                 script.before_step(state.global_step)
 
+            def on_epoch_end(self, *_: Any, **__: Any) -> None:
+                script.save_snapshot(None)
+
         options: dict[str, Any] = {"eval_strategy": "epoch", "save_strategy": "epoch", "save_total_limit": 2}
         options |= {"metric_for_best_model": "loss", "lr_scheduler_type": "constant", "disable_tqdm": True}
+        options["eval_on_start"] = self.has_epoch_hook
         trainer = Trainer(
             self.model,
             hf.TrainingArguments("out", num_train_epochs=EPOCHS, report_to="none", use_cpu=True, **options),
@@ -145,9 +154,11 @@ class Script:
             def configure_optimizers(self) -> Any:
                 return script.optimizer
 
+        if self.has_epoch_hook:
+            Module.on_train_epoch_end = lambda module: script.save_snapshot(module.trainer.callback_metrics["val_loss"])
         module = Module()
         module.model = self.model
-        checkpoint = pl.callbacks.ModelCheckpoint("out", monitor="val_loss")
+        checkpoint = pl.callbacks.ModelCheckpoint(monitor="val_loss")
         callbacks = [pl.callbacks.EarlyStopping("val_loss", patience=self.patience), checkpoint]
         trainer = pl.Trainer(max_epochs=EPOCHS, callbacks=callbacks, num_sanity_val_steps=0, enable_progress_bar=False)
         trainer.fit(module, DataLoader(self.samples, 8, shuffle=True), DataLoader(self.samples[:1]))

@@ -71,6 +71,21 @@ def test_continued_trainer_remembers_its_best_checkpoint_and_its_patience(kind: 
     assert Path(continued.best_file).exists()
 
 
+@pytest.mark.parametrize("kind", TRAINERS)
+def test_hooks_of_a_continued_trainer_find_their_metrics_and_destroy_no_file(kind: str, address: str) -> None:
+    """Lightning 2.6 has no `val_loss` before a validation. Transformers 5.23 asks no callback about `eval_on_start`."""
+    run(address, kind, best_epoch=4, has_epoch_hook=True, interrupt_at=6 * EPOCH_STEPS + 2)
+    snapshot = Path("snapshot-10.pt").read_bytes()
+    assert run(address, kind, best_epoch=4, has_epoch_hook=True).steps == 7 * EPOCH_STEPS
+    assert Path("snapshot-10.pt").read_bytes() == snapshot
+
+
+def test_loop_that_stops_early_soon_after_skipping_is_warned(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    run(address, best_epoch=3, interrupt_at=17)
+    run(address, best_epoch=3, asks=False)
+    assert "have used up some of its patience" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("interrupt_at", "settings", "message"),
     [

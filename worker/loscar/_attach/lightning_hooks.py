@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
-from loscar._attach.trainer_loops import LightningLoop, is_tuning
+from loscar._attach.trainer_loops import LIGHTNING_PACKAGES, LightningLoop, is_tuning
 from loscar._shared_paths import on_first_rank, separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.private_api import pytree
@@ -34,7 +34,7 @@ class LightningHooks(TrainerIntegration):
         self._optimizer_steps = 0
         self._holds_global_model = False
         self._has_new_results = False
-        self._is_batch_quiet = False
+        self._is_batch_quiet = self._has_loaded_results = self._needs_metrics = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if is_tuning() or not self._select_run():
@@ -53,9 +53,11 @@ class LightningHooks(TrainerIntegration):
         loads_batches = "dataloader_iter" in pl_module.training_step.__code__.co_varnames
         make_loop = partial(LightningLoop, trainer) if pl_module.automatic_optimization and not loads_batches else None
         self._optimizer_steps = trainer.global_step
-        results = self._join(pl_module, trainer.optimizers[0], metadata, make_loop, trainer.global_step)
-        for monitor, state in zip(_monitors(trainer), results or (), strict=False):
-            monitor.load_state_dict(state)
+        self._join(pl_module, trainer.optimizers[0], metadata, make_loop)
+        self._has_loaded_results = False
+        # The script's own hooks may read the validation's metrics, so they get one validation while skipping.
+        packages = {owner.on_train_epoch_end.__module__.partition(".")[0] for owner in (pl_module, *trainer.callbacks)}
+        self._needs_metrics = not packages <= LIGHTNING_PACKAGES | {"loscar"}
         self._patches.replace(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, trainer))
         if self.session is not None and self._run.loop is None:  # The run does not split the work.
             trainer.should_stop = trainer.should_stop or self.session.finished
@@ -108,6 +110,12 @@ class LightningHooks(TrainerIntegration):
         if self._training_session is not None and trainer.global_step != self._optimizer_steps:
             self._optimizer_steps = trainer.global_step
             self._training_session.step()
+        if self._splitter is not None and not self._has_loaded_results:  # Manual optimization joins in its first step.
+            self._has_loaded_results = True
+            for monitor, state in zip(_monitors(trainer), self._load_results(trainer.global_step) or (), strict=False):
+                if "dirpath" in state:  # In the logger's next directory, it would forget its best checkpoints.
+                    monitor.dirpath = state["dirpath"]
+                monitor.load_state_dict(state)
         self._is_batch_quiet = super()._is_quiet(trainer.global_step)
         trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
 
@@ -120,8 +128,9 @@ class LightningHooks(TrainerIntegration):
         if self._run.loop is not None:
             for _ in pytree.tree_leaves(trainer.val_dataloaders):
                 torch.empty((), dtype=torch.int64).random_()  # The seed that a loader would draw without LOSCAR.
-        if self._is_batch_quiet:
+        if self._is_batch_quiet and not self._needs_metrics:
             return []
+        self._needs_metrics = False
         # This encloses all callbacks' hooks, some of which swap their own averaged weights in and out.
         with self._run.global_model_scope, self._run.loop.random_numbers if self._run.loop else nullcontext():
             self._holds_global_model = self._load_global_model()

@@ -16,12 +16,14 @@ from typing import Any
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import digest_weights
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.script_report import STATE_DIR_ENV_VAR
+from loscar._torch.private_api import pytree
 from loscar.session import Session
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.system.atomic_files import open_atomic
@@ -74,6 +76,7 @@ class LocalState:
 
     def save(self, kind: str, value: object) -> None:
         try:
+            value = pytree.tree_map_only(np.generic, np.generic.item, value)  # `weights_only` rejects NumPy's numbers.
             with open_atomic(self._path(kind)) as file:
                 torch.serialization.save(value, file)  # `torch.save` would count as a checkpoint of the script.
         except Exception as error:

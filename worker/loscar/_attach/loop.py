@@ -65,6 +65,7 @@ class ScriptHistory:
         backward_sites: The backward calls since the last optimizer step that no loop has accounted for.
         num_omitted_steps: Number of steps before joining, which a gradient scaler has omitted because of overflows.
         num_questions: Number of calls of `should_compute`.
+        asks_if_catching_up: Whether the script has called `is_catching_up`.
         loaded_batch: What a `DataLoader` has yielded since the last pass began, or None.
         loaded_samples: The samples of that batch, or None if they are unknown.
         is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
@@ -76,6 +77,7 @@ class ScriptHistory:
     backward_sites: list[CallSite] = field(default_factory=list)
     num_omitted_steps: int = 0
     num_questions: int = 0
+    asks_if_catching_up: bool = False
     loaded_batch: object = None
     loaded_samples: SampleSelection | None = None
     is_interrupted: bool = False
@@ -111,6 +113,8 @@ class Loop:
         self._patches = patches
         self._history = history
         self._splitter: WorkSplitter | None = None
+        self._files: FileGuard | None = None
+        self._forgets_results = False  # Whether the script, if restarted, does not know its best checkpoint.
         self._schedulers: list[LRScheduler] = []
         self._step = 0  # The script's current step, counting those before it was resumed.
         self._index = 0  # Of the next pass in its step.
@@ -161,6 +165,8 @@ class Loop:
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         description = describe_script(self._optimizer, self._schedulers, settings, has_begun=has_begun)
         self._splitter = WorkSplitter(self._session, first_step, description)
+        if (created_at := self._splitter.local_state.created_at) is not None:
+            self._files = FileGuard((created_at, self._history.started_at), state_root(), lambda: self.is_behind)
         has_dropout = any(
             getattr(m, "p", 0) for m in self._session.internals.flat_model.module.modules() if _is_dropout(m)
         )
@@ -191,6 +197,7 @@ class Loop:
         splitter = self.splitter
         self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
         self._num_computed += self._weight > 0
+        self._restore_files()
 
     def on_backward(self, run: RunBackward, site: CallSite) -> None:
         """Run or skip a backward call that is part of no other one, and of no forward pass."""
@@ -228,7 +235,14 @@ class Loop:
     def after_step(self) -> None:
         """Prepare for the end of the script's training, which may follow any step."""
 
+    def _restore_files(self) -> None:
+        if self._files is not None:
+            self._files.restore()
+            if not (self._forgets_results or self.is_behind):
+                self._files.close()
+
     def on_interrupt(self) -> None:
+        self._restore_files()
         if self.splitter is not None:
             self.splitter.on_interrupt()
 
@@ -247,8 +261,11 @@ class Loop:
         self.has_ended = True
         self.is_skipping = self._session.internals.step_counter.is_step_skipped = False
         self._patches.close()
+        self._restore_files()
 
     def close(self) -> None:
+        if self._files is not None:
+            self._files.close()
         if self._splitter is not None and self._session.finished:
             self._splitter.local_state.remove()
 
@@ -272,9 +289,9 @@ class ScriptLoop(Loop):
         self._first_step = 0
         self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
         self._may_have_ended = False  # Whether the script is between two passes.
-        self._has_epochs_left = False  # At the last skipped step.
+        self._skipped_until = 0
+        self._may_stop_by_mistake = False  # Because it has evaluated one model in all the steps that it has skipped.
         self._owner = os.getpid(), threading.get_ident()
-        self._files: FileGuard | None = None
         self._run_id = session.status.run_id
         self._loops = TrainingLoops(history.setup_stacks, history.started_at)
 
@@ -288,12 +305,10 @@ class ScriptLoop(Loop):
             )
         first_step = self._first_step = int(position) if run_id == self._run_id else 0
         self._loops.record_step()
-        epochs = None if first_step else self._loops.outermost_range()
+        epochs = None if first_step else self._loops.outermost_range(accumulates=len(self._history.backward_sites) > 1)
         splitter = self._start_splitting(first_step, {"the loop": epochs} if epochs else {})
         self._step = first_step + self._history.num_omitted_steps
-        if splitter.local_state.created_at is not None:
-            period = splitter.local_state.created_at, self._history.started_at
-            self._files = FileGuard(period, state_root(), lambda: self.is_behind)
+        self._forgets_results = not first_step
         for name in MODEL_READERS:
             self._watch_reads(name)
         for owner, name in MODEL_WRITERS:
@@ -312,10 +327,6 @@ class ScriptLoop(Loop):
 
     def _decide(self, data: object, num_samples: int) -> None:
         self._may_have_ended = False
-        if self._files is not None:
-            self._files.restore()
-            if self._first_step and not self.is_behind:  # The script's own checkpoint has its earlier results.
-                self._files.close()
         splitter = self.splitter
         if splitter is not None and 0 < splitter.total_steps <= self._step:
             log.info("the script takes more than %d steps, so the run continues until it ends", splitter.total_steps)
@@ -326,7 +337,10 @@ class ScriptLoop(Loop):
         self._may_have_ended = False
         if self._splitter is not None:
             self._loops.record_step()
-            self._has_epochs_left = self.is_behind and self._loops.has_epochs_left()
+            if self.is_behind:
+                self._skipped_until = self._step + 1
+            is_recent = self._step - self._skipped_until < self._skipped_until - self._first_step
+            self._may_stop_by_mistake = is_recent and self._loops.may_stop_early()
         if self.splitter is not None:
             self._estimate_total_steps()
         return super().on_step(optimizer)
@@ -380,7 +394,8 @@ class ScriptLoop(Loop):
         self._on_read(is_save=True)
         splitter = self.splitter
         if splitter is not None and not self.is_behind and os.getpid() == self._owner[0]:
-            splitter.local_state.record_position(self._optimizer, f"{self._run_id}:{self._step}")
+            if self._step > 1:  # After a first step with a learning rate of 0, the weights are those of a new start.
+                splitter.local_state.record_position(self._optimizer, f"{self._run_id}:{self._step}")
             if splitter.has_peers and self._saved_at_step is None:
                 log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
             self._saved_at_step = self._step if splitter.has_peers else self._saved_at_step
@@ -388,18 +403,17 @@ class ScriptLoop(Loop):
 
     def finish(self) -> None:
         self._may_have_ended = False
-        if self._files is not None:
-            self._files.restore()
         splitter = self.splitter
-        # The server refuses a loop that ends before the run's position, but cannot judge one that ends exactly there.
-        if splitter is not None and self.is_behind and self._has_epochs_left and self._step != splitter.expected_steps:
-            raise behind_run_error(f"has ended at step {self._step}")
+        is_suspect = self._may_stop_by_mistake and not self._history.asks_if_catching_up
+        if is_suspect and splitter is not None and splitter.is_lead and self._step != splitter.expected_steps:
+            if self.is_behind:  # The server cannot judge a loop that ends exactly at the run's position.
+                raise behind_run_error(f"has ended at step {self._step}")
+            log.warning(
+                "the script has left its loop at step %d. If that is early stopping, the evaluations of the skipped "
+                "steps have used up some of its patience; see loscar.is_catching_up",
+                self._step,
+            )
         super().finish()
-
-    def on_interrupt(self) -> None:
-        if self._files is not None:
-            self._files.restore()
-        super().on_interrupt()
 
     def on_script_end(self) -> None:
         splitter = self.splitter
@@ -418,8 +432,3 @@ class ScriptLoop(Loop):
                 f"--steps {self._saved_at_step}" if is_recent else "call model.eval() after the loop",
             )
         self.finish()
-
-    def close(self) -> None:
-        if self._files is not None:
-            self._files.close()
-        super().close()

@@ -208,15 +208,14 @@ class TrainingLoops:
         frames = self._training_frames(sys._getframe())
         return [(loop, frame) for frame in frames for loop in reversed(self._enclosing_loops(frame))]
 
-    def outermost_range(self) -> range | None:
-        """Return the range of the outermost loop around the current step, which usually counts the epochs."""
-        values = (loop.values(frame) for loop, frame in self._running_loops()[-1:])
+    def outermost_range(self, *, accumulates: bool) -> range | None:
+        """Return the range of the outermost loop around the current step, unless it may count micro-batches."""
+        values = (loop.values(frame) for loop, frame in self._running_loops()[accumulates:][-1:])
         return next((value for value in values if isinstance(value, range)), None)
 
-    def has_epochs_left(self) -> bool:
-        """Return whether the outermost loop around the current step is known to have further iterations."""
-        positions = (loop.position(frame) for loop, frame in self._running_loops()[-1:])
-        return any(index + 1 < length for index, length in filter(None, positions))
+    def may_stop_early(self) -> bool:
+        """Return whether the outermost loop around the current step has a `break`, and may have further iterations."""
+        return any(loop.can_break and not loop.is_last_iteration(frame) for loop, frame in self._running_loops()[-1:])
 
     def completed_fraction(self, loader_position: tuple[int, int] | None) -> float | None:
         """Return how much of the loops around the current step is complete after it, or None if that is unknown.

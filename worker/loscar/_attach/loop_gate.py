@@ -380,4 +380,6 @@ def is_catching_up() -> bool:
         ...         continue
         ...     torch.save(model.state_dict(), f"epoch-{epoch}.pt")
     """
+    for gate in _open_gates:
+        gate.history.asks_if_catching_up = True
     return any(gate.loop is not None and gate.loop.is_behind for gate in _open_gates)

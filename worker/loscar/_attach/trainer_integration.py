@@ -68,17 +68,14 @@ class TrainerIntegration:
         return bool(attached_blocks) or not self.is_automatic
 
     def _join(
-        self,
-        model: nn.Module,
-        optimizer: Optimizer,
-        metadata: Mapping[str, Any],
-        make_loop: LoopFactory | None,
-        step: int,
-    ) -> Any:
-        """Join the run. If the trainer has to skip forward, return what an earlier process has saved, or None."""
+        self, model: nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
+    ) -> None:
         self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
         self._patches.close()
         self._patches = Patches()
+
+    def _load_results(self, step: int) -> Any:
+        """Return what an earlier process has saved if the trainer has to skip forward from `step`, or else None."""
         splitter = self._splitter
         saved = splitter.local_state.load("trainer") if splitter is not None and splitter.is_behind(step) else None
         self._evaluated_until, results = saved or (0, None)

@@ -177,6 +177,10 @@ class WorkSplitter:
         return self._cursor.assignment.loss
 
     @property
+    def is_lead(self) -> bool:
+        return self._cursor.assignment.lead_position is None
+
+    @property
     def has_peers(self) -> bool:
         return self._sync.communicator.status.has_peers
 
@@ -207,13 +211,8 @@ class WorkSplitter:
     def agree_on_stop(self, *, wants_to_stop: bool) -> bool:
         """Return whether the lead stops early after the current step. The other workers wait for its decision."""
         self._is_awaited = True
-
-        def is_decided() -> bool:
-            assignment = self._cursor.assignment
-            return assignment.lead_position is None or assignment.has_lead_ended or self._has_lead_passed()
-
-        self._poll_until(is_decided)
-        return wants_to_stop if self._cursor.assignment.lead_position is None else self._is_at_end_of_run
+        self._poll_until(lambda: self.is_lead or self._cursor.assignment.has_lead_ended or self._has_lead_passed())
+        return wants_to_stop if self.is_lead else self._is_at_end_of_run
 
     def _poll_until(self, is_done: Callable[[], bool]) -> None:
         """Exchange reports with the server until `is_done`, unless it is unreachable or the run is ending."""

@@ -130,11 +130,11 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
         trainer = next(caller for caller in callers if isinstance(caller, Trainer))  # Callbacks do not receive it.
         make_loop = partial(TransformersLoop, trainer)
-        results = self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop, state.global_step)
+        self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
         self._stoppers = list(filter(is_early_stopping, trainer.callback_handler.callbacks))
         for stopper in self._stoppers:
             self._patches.replace(stopper, "on_evaluate", self._on_stopper_evaluate)
-        if results is not None:
+        if (results := self._load_results(state.global_step)) is not None:
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
         self._start = state.global_step, self.progress or 0.0
@@ -174,6 +174,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def _on_stopper_evaluate(
         self, on_evaluate: Callable[..., Any], args: Any, state: Any, control: TrainerControl, **kwargs: Any
     ) -> None:
+        if self._is_quiet(state.global_step):  # With `eval_on_start`.
+            return
         was_stopping = control.should_training_stop
         on_evaluate(args, state, control, **kwargs)
         control.should_training_stop = was_stopping or self._agree_on_stop(wants_to_stop=control.should_training_stop)
