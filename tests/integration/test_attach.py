@@ -45,7 +45,7 @@ for epoch in range(int(sys.argv[3])):
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        time.sleep(0.001)
+        time.sleep(0.01)
 with torch.no_grad():
     print("tested", sum(len(inputs) for inputs, _ in loader))
 torch.save(model.state_dict(), sys.argv[1])
@@ -68,7 +68,7 @@ def test_unmodified_scripts_join_through_the_join_command(processes: Processes, 
     server = processes.server("--min-workers", "2", "--duration", "2s", "--linger", "100s")
     files = [tmp_path / f"{seed}.pt" for seed in range(2)]
     arguments = ("join", server.address, "--", sys.executable, str(script))
-    workers = [processes.loscar(*arguments, str(file), str(seed), "300") for seed, file in enumerate(files)]
+    workers = [processes.loscar(*arguments, str(file), str(seed), "70") for seed, file in enumerate(files)]
     for worker in workers:
         assert worker.wait() == 0, worker.err
         assert worker.out == "tested 64\n"
