@@ -44,6 +44,9 @@ SHARE_WINDOW = 64
 MAX_OLD_GAPS = 256
 """Number of untrained ranges that the ledger remembers, in case a disconnected worker has trained them after all."""
 
+MAX_HARMLESS_UNTRAINED_FRACTION = 0.02
+"""Fraction of untrained micro-batches above which a run is incomplete. Every worker that leaves takes a few with it."""
+
 MAX_COMPARED_STEPS = 1024
 FORGET_WORKER_AFTER_S = 600.0
 
@@ -52,6 +55,10 @@ class MicroBatchCounts(NamedTuple):
     trained: int
     repeated: int
     never_trained: int
+
+    @property
+    def is_incomplete(self) -> bool:
+        return self.never_trained > MAX_HARMLESS_UNTRAINED_FRACTION * self.trained
 
 
 @dataclass(slots=True)
@@ -247,8 +254,9 @@ class MicroBatchScheduler:
         if worker is None:
             worker = self.workers[incarnation] = ScheduledWorker(name, replace(report, trained=()), now, now)
             self._adopt_counts(report.ledger, now)
-        worker.num_trained += len(set(report.trained) - set(worker.report.trained))
-        self._count(report, already_counted=set(worker.report.trained))
+        already_counted = set(worker.report.trained)
+        worker.num_trained += len(set(report.trained) - already_counted)
+        self._count(report, already_counted)
         if report.position != worker.report.position:
             worker.advanced_s = now
         worker.report = self._last_report = report

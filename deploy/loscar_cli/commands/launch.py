@@ -187,7 +187,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     # These imports take about as long as the server's start.
     from loscar_cli.launch.run_monitor import monitor_run
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
-    from loscar_core.server.phases.split_run import MAX_HARMLESS_UNTRAINED_FRACTION
+    from loscar_core.data.micro_batch_schedule import MicroBatchCounts
 
     addresses = await child.read_announcement()
     supervision = asyncio.create_task(server.supervise(), name="server")
@@ -215,7 +215,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     if monitor.is_finished:
         announce(f"Report: {run_dir / 'report.html'}")
         counts = monitor.status.micro_batches
-        if not status and counts and counts["never_trained"] > MAX_HARMLESS_UNTRAINED_FRACTION * counts["trained"]:
+        if not status and counts and MicroBatchCounts(**counts).is_incomplete:
             raise IncompleteRunError(f"the final model lacks {counts['never_trained']:,} micro-batches")
     elif _has_checkpoint(run_dir) and status != ConfigError.exit_code:  # The same command would fail again.
         announce(

@@ -1,6 +1,6 @@
 """The evaluator process of a local run: fetches the global model every few rounds and tests it.
 
-`loscar run` starts it as `python -m loscar_lab.demo.evaluator`. It runs at low priority, so that it does not slow
+`loscar run` starts it as a child process. It runs at low priority, so that it does not slow
 down the workers. If it falls behind, it skips to the latest round.
 """
 

@@ -33,9 +33,6 @@ MAX_REPORTED_DIFFERENCES = 8
 TRAINING_SETTINGS = "the optimizer", "the scheduler", "the trainer", "the loop"
 """Prefixes of the settings that certainly change the training. Others, such as arguments, may only be paths."""
 
-MAX_HARMLESS_UNTRAINED_FRACTION = 0.02
-"""Fraction of untrained micro-batches above which the run warns. Every worker that leaves takes a few with it."""
-
 ALL_WORKERS_DONE, ALL_BATCHES_DONE = "all workers have finished training", "all micro-batches are trained"
 """The stop reasons of a run that has ended with its script."""
 
@@ -218,7 +215,8 @@ def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker,
     own, other = pairs[0]
 
     def always_differ(field: str) -> bool:
-        return all(0 != getattr(first, field) != getattr(second, field) != 0 for first, second in pairs)
+        values = ((getattr(first, field), getattr(second, field)) for first, second in pairs)
+        return all(first and second and first != second for first, second in values)  # 0 means unknown.
 
     if always_differ("dataset_size"):
         difference = f"this script's dataset has {own.dataset_size} samples instead of {other.dataset_size}"
@@ -251,9 +249,8 @@ def _has_other_rate(own: StepFingerprint, reference: ScheduledWorker) -> bool:
     nearby = range(own.step - MAX_SCHEDULE_LAG_STEPS, own.step + MAX_SCHEDULE_LAG_STEPS + 1)
     rates = [reference.steps[step].learning_rate for step in nearby if step in reference.steps]
     margin = max(rates) - min(rates) + RATE_TOLERANCE * max(rates)
-    return (
-        own.learning_rate > 0 < max(rates) and abs(own.learning_rate - reference.steps[own.step].learning_rate) > margin
-    )
+    are_known = own.learning_rate > 0 and max(rates) > 0
+    return are_known and abs(own.learning_rate - reference.steps[own.step].learning_rate) > margin
 
 
 def find_reason_to_end(server: ServerState) -> str | None:
@@ -287,7 +284,6 @@ def report_counts(server: ServerState) -> None:
     text = f"micro-batches: {counts.trained} trained, {counts.repeated} repeated, {counts.never_trained} never trained"
     if not server.micro_batches.loop_end:
         text += " up to the run's early end; the rest of the script's loop is skipped"
-    is_harmful = counts.never_trained > MAX_HARMLESS_UNTRAINED_FRACTION * counts.trained
-    (server.warn if is_harmful else server.log)(text)
+    (server.warn if counts.is_incomplete else server.log)(text)
     for member in server.members.workers():
-        server.send(member, LogMessage(text, is_informational=not is_harmful))
+        server.send(member, LogMessage(text, is_informational=not counts.is_incomplete))

@@ -22,6 +22,7 @@ from loscar.session import Session
 log = logging.getLogger("loscar.worker")
 
 MAX_SCHEDULER_LAG = 3
+"""Number of skipped steps after which a scheduler that has missed all of them is refused."""
 
 MAX_LONG_STEPS = 3
 """Number of computed steps in a row without an optimizer step at which the loop is refused. A NaN may cause one."""

@@ -276,7 +276,7 @@ class AttachContext(DeferredSession):
         self._on_join(session)
         self._start_gate_if_needed(session, optimizer, make_loop)
         splitter = self.loop.splitter if self.loop else None
-        if own_checkpoint and splitter is not None and splitter.try_take_lead():
+        if own_checkpoint and splitter is not None and splitter.try_advance_run():
             log.info("continuing from the script's own checkpoint, because the server has no later one")
             for tensor, values in own_checkpoint:  # Joining has replaced them by the older global model.
                 tensor.data.copy_(values)

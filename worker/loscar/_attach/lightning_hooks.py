@@ -33,7 +33,6 @@ class LightningHooks(TrainerIntegration):
         super().__init__(servers, **options)
         self._optimizer_steps = 0
         self._holds_global_model = False
-        self._has_new_results = False
         self._is_batch_quiet = self._has_loaded_results = self._needs_metrics = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:

@@ -2,7 +2,7 @@
 
 The script's syntax tree shows which loops enclose its steps. Training is over at a line that lies behind the step, and
 in no loop that can repeat. Of a loop over a `range` or over constants, the last iteration is known, so a script that
-saves its model in every epoch gets the final model in the last one. This module runs none of the script's code.
+saves its model in every epoch gets the final model in the last one. This module only reads the script's variables.
 
 The training thread owns these objects.
 """
@@ -210,8 +210,12 @@ class TrainingLoops:
 
     def outermost_range(self, *, accumulates: bool) -> range | None:
         """Return the range of the outermost loop around the current step, unless it may count micro-batches."""
-        values = (loop.values(frame) for loop, frame in self._running_loops()[accumulates:][-1:])
-        return next((value for value in values if isinstance(value, range)), None)
+        loops = self._running_loops()
+        if not loops or (accumulates and len(loops) == 1):
+            return None
+        loop, frame = loops[-1]
+        values = loop.values(frame)
+        return values if isinstance(values, range) else None
 
     def may_stop_early(self) -> bool:
         """Return whether the outermost loop around the current step has a `break`, and may have further iterations."""

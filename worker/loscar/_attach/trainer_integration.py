@@ -35,6 +35,7 @@ class TrainerIntegration:
     def __init__(self, servers: str | None, **options: Any) -> None:
         self._own_run = self._run = DeferredSession(servers, **options)
         self._patches = Patches()
+        self._has_new_results = False  # Whether the trainer has evaluated or saved since `_save_results`.
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
 
     @property

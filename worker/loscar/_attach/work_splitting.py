@@ -228,7 +228,7 @@ class WorkSplitter:
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
-    def try_take_lead(self) -> bool:
+    def try_advance_run(self) -> bool:
         """Move a restarted run forward to this script, if that has resumed from a later checkpoint than the server."""
         run = self._sync.communicator.status
         is_restart = run.welcome is not None and (run.welcome.recovering or run.welcome.pending_workers > 0)
@@ -334,9 +334,10 @@ class WorkSplitter:
         if not (self._may_have_other_data and self._cursor.assignment.has_other_values):
             return
         self._may_have_other_data = False
+        expected = copy(self._hasher).digest(data)
         with suppress(Exception), torch.random.fork_rng([]):  # A dataset may work only in the loader's processes.
             reloaded = (copy(self._hasher).digest(samples.load(samples.indices)) for _ in range(NUM_RELOADS))
-            self._may_have_other_data = all(digest == copy(self._hasher).digest(data) for digest in reloaded)
+            self._may_have_other_data = all(digest == expected for digest in reloaded)
         if self._may_have_other_data:
             raise cannot_split_error(
                 "its dataset has other samples than the run's at the same indices",

@@ -9,7 +9,7 @@ The worker also replaces these attributes of other libraries for a while:
 - Lightning: `Trainer.fit`, `Strategy.training_step`, `LightningModule.log`, the loggers' `log_metrics`, the
   validation loop's `run`, and the hooks of checkpoint and early stopping callbacks.
 - safetensors: `serialize_file`.
-- Python: `sys.exit`, `sys.excepthook` and `SystemExit.code`. In a restarted plain loop also `open`, `shutil.rmtree`,
+- Python: `sys.exit`, `sys.excepthook` and `SystemExit.code`. In a restarted script also `open`, `shutil.rmtree`,
   and the functions of `os` that rename and remove files.
 """
 

@@ -89,7 +89,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
         self._stoppers: list[Any] = []
-        self._has_new_results = False
         self._start = 0, 0.0  # The trainer's step and the run's progress at the time of joining.
         self._bar: tqdm[Any] | None = None
         self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
