@@ -53,11 +53,7 @@ class MissingFinalUpdateTracker:
 
     def _has_nothing_left(self, member: Member) -> bool:
         """Return whether a worker has been given no work for so long that regular rounds have taken all its steps."""
-        aggregator = self._aggregator
-        if not aggregator.config.split_work or not aggregator.is_idle(member):
-            return False
-        record = aggregator.weighting.work.records[member.name]
-        return record.update_steps == 0 and record.total_steps == record.max_steps
+        return self._aggregator.config.split_work and self._aggregator.is_idle(member)
 
     def missed_final_round(self, member: Member) -> bool:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""

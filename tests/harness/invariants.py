@@ -169,7 +169,14 @@ class InvariantChecker:
                 lost, largest = (
                     float(np.abs(values).max()) for values in (worker.progress - included, worker.progress)
                 )
-                rounded = largest / (13 if last.plan.wire_dtype is WireDtype.INT4 else 100)
+                # A straggler sends its last updates in the dtype of its own link.
+                dtypes = {
+                    sent.plan.wire_dtype
+                    for node in last.chain()
+                    for sent in node.newly_included
+                    if sent.incarnation == worker.engine.membership.incarnation and sent.plan.kind.ends_training
+                }
+                rounded = largest / (13 if WireDtype.INT4 in dtypes else 100)
                 assert lost <= 0.3 + rounded, f"{worker.name}: {lost} of its progress is not in the final model"
 
     def active(self) -> list[SimWorker]:

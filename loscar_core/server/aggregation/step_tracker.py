@@ -50,6 +50,7 @@ class WorkerStepHistory:
         max_steps: Highest step count in any of its contributions and heartbeats.
         stepped_at: Clock at which `max_steps` last grew.
         seen_at: Clock at its last contribution or heartbeat.
+        sweeps_since_step: Sweeps that its contributions have covered since `max_steps` last grew.
         late_scale: Factor for its updates until the clock reaches `late_until`.
         late_steps: Steps in these updates beyond the work that the others did meanwhile. They count as recent.
     """
@@ -60,6 +61,7 @@ class WorkerStepHistory:
     max_steps: int = 0
     stepped_at: float = 0.0
     seen_at: float = 0.0
+    sweeps_since_step: float = 0.0
     late_scale: float = 1.0
     late_steps: float = 0.0
     late_until: float = 0.0
@@ -74,6 +76,7 @@ class WorkerStepHistory:
         if total_steps > self.max_steps:
             self.max_steps = total_steps
             self.stepped_at = clock
+            self.sweeps_since_step = 0.0
 
     def sweeps_for(self, steps: int) -> float:
         """Return how many sweeps the last `steps` steps took, or infinity if unknown."""
@@ -106,6 +109,8 @@ class WorkerStepTracker:
         self.work_per_step: dict[str, float] = {}
         self.late_updates: list[LateUpdate] = []  # The caller reports and removes them.
         self._clock = 0.0  # At the end of the open round.
+        self._collected_until = 0.0  # At the end of the last committed regular round.
+        self._is_final = False
         self._round_fraction = 0.0
         self._window_start = -1.0
         self._fastest_rate = 0.0  # Steps per sweep, as of the previous round.
@@ -114,8 +119,12 @@ class WorkerStepTracker:
     def _window(self) -> float:
         return self._clock - self._window_start
 
-    def on_round_opened(self, fraction: float, names: Collection[str]) -> None:
+    def on_round_opened(self, fraction: float, names: Collection[str], *, is_final: bool) -> None:
         """Advance the clock by the `fraction` of the model that a new round covers. Forget workers not in `names`."""
+        # The final rounds cover the model in their own order, so a worker must not become idle between two of them.
+        if not (is_final and self._is_final):
+            self._collected_until = self._clock
+        self._is_final = is_final
         self._clock += fraction
         self._round_fraction = fraction
         self.records = {name: self.records[name] for name in names if name in self.records}
@@ -218,7 +227,4 @@ class WorkerStepTracker:
     def is_idle(self, name: str) -> bool:
         """Return whether the worker took no step during the whole recent period over which speeds are compared."""
         record = self.records.get(name)
-        if record is None:
-            return False
-        # The open round does not count, because it may still have to collect the last steps.
-        return min(record.seen_at, self._clock - self._round_fraction) - record.stepped_at >= self._window
+        return record is not None and min(record.seen_at, self._collected_until) - record.stepped_at >= self._window

@@ -47,7 +47,7 @@ class ContributionWeighting:
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
-        self.work.on_round_opened(plan.count / self._num_parameters, names)
+        self.work.on_round_opened(plan.count / self._num_parameters, names, is_final=plan.kind.ends_training)
         self.guard.retain_workers(names)
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:

@@ -51,6 +51,9 @@ ROUND_RATE_MARGIN = 2.0
 LONE_WORKER_PAUSE_S = 5.0
 """Time between the rounds of a lone worker, which only keep the checkpoints and downloads current."""
 
+DRAINING_SWEEPS = 4.0
+"""Sweeps of contributions after which a worker has sent its last step, including most of the quantization error."""
+
 
 class Pace(Enum):
     """How large and how frequent the rounds are."""
@@ -288,6 +291,9 @@ class SyncAggregator(Aggregator):
                 is_straggler=member.straggler_aggregator is not None,
                 was_deferred=self.weighting.guard.verdict(member.name) is Verdict.DEFER,
             )
+            if accumulator.plan.kind.is_regular:
+                fraction = accumulator.plan.count / self.replica.vector.size
+                self.weighting.work.records[member.name].sweeps_since_step += fraction
         if not accumulator.add(member.slot, message):
             return False
         member.stats.last_transfer_s = now
@@ -357,6 +363,9 @@ class SyncAggregator(Aggregator):
         work = self.weighting.work
         if self.weighting.aggregation is not Aggregation.ADAPTIVE or not work.is_idle(member.name):
             return False
+        if self.config.split_work:  # No other worker trains its micro-batches, however long ago it has done so.
+            record = work.records[member.name]
+            return not record.max_steps or record.sweeps_since_step >= DRAINING_SWEEPS
         # On a slow link, a worker needs much longer than the window to deliver its last steps.
         is_sending = member.straggler_aggregator is not None or member.stats.last_transfer_s > self.opened_s
         return not is_sending or work.records[member.name].update_steps == 0
