@@ -70,7 +70,7 @@ class ScheduledWorker:
         advanced_s: Server time at which the loop's position last changed.
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_trained: Whether the worker has trained a micro-batch, so that it no longer skips forward to the others.
-        is_excluded: Whether its link is so slow that it gets only the ticks that no other worker can take.
+        is_excluded: Whether it gets only the ticks that no other worker can take, as behind a very slow link.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
         are_settings_checked: Whether the settings have been compared with the run's.

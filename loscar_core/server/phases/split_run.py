@@ -73,19 +73,18 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     for name, count in scheduler.release_departed(server.now):
         server.log(f"reassigning the {count} micro-batches of worker {name} to the workers that have not passed them")
     worker = scheduler.workers[member.incarnation]
-    _count_lost_updates(server, member, worker, worker.num_trained - num_trained)
     reference = scheduler.reference
     if reference is None or (reference.disconnected_s is not None and not scheduler.ledger.done):
         if server.members.names.by_name.get(server.limits.lead_worker or member.name) not in (None, member):
-            return MicroBatchAssignment(report.position)  # The lead reports next.
+            worker.is_excluded = True  # The lead reports next, and this worker may then be refused.
+            return MicroBatchAssignment(report.position)
         reference = scheduler.reference = worker
+    if not worker.are_settings_checked:
+        _compare_settings(server, worker, reference)
         worker.are_settings_checked = True
-    has_other_values = False
-    if reference is not worker:
-        if not worker.are_settings_checked:
-            _compare_settings(server, worker, reference)
-            worker.are_settings_checked = True
-        has_other_values = _compare_steps(server, member, worker, reference)
+        worker.is_excluded = False
+    has_other_values = reference is not worker and _compare_steps(server, member, worker, reference)
+    _count_lost_updates(server, member, worker, worker.num_trained - num_trained)
     if scheduler.lead is not worker:
         _exclude_if_link_is_too_slow(server, member, worker)
     elif worker.has_trained and reference is not worker:
