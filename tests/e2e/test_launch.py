@@ -339,3 +339,11 @@ def test_join_does_not_start_the_command_without_a_server(desktop: Machine) -> N
     join = desktop.loscar("join", "127.0.0.1:1", "--connect-timeout", "0", "--", "touch", "started")
     assert join.wait() == ConnectError.exit_code
     assert not (desktop.directory / "started").exists()
+
+
+@pytest.mark.slow
+def test_extra_buffers_reach_the_script_and_the_printed_join_command(desktop: Machine) -> None:
+    launch = desktop.launch("--extra-buffers", "queue,scale")
+    assert " --extra-buffers queue,scale -- " in join_line(launch)
+    assert launch.wait(WAIT_S) == ConfigError.exit_code
+    assert "the model has no buffer 'queue' to average" in launch.err

@@ -143,7 +143,8 @@ if __name__ == "__main__":
 
 
 def test_all_kinds_of_workers_end_with_the_model_of_the_server(machine: Machine) -> None:
-    _, url = start_server(machine, "--min-workers", "4", "--rounds", "30")
+    # The scripts and the task have conflicting objectives, which the divergence guard would notice.
+    _, url = start_server(machine, "--min-workers", "4", "--rounds", "30", "--divergence-factor", "off")
     (machine.directory / "joining.py").write_text(JOINING_SCRIPT, encoding="utf-8")
     (machine.directory / "train.py").write_text(UNCHANGED_SCRIPT, encoding="utf-8")
     (machine.directory / "url.txt").write_text(url, encoding="utf-16")  # As Windows PowerShell writes it.

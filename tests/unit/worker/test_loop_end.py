@@ -98,6 +98,10 @@ SCRIPTS = {
         "        save()",
         "swwsw|w",
     ),
+    "computed bound": (
+        "import math\nfor n in range(min(9, max(1, math.ceil(3 / 2)))):\n    optimizer.step()\n    save()",
+        "sws|w",
+    ),
     "bound with a side effect": (
         "def count():\n    save()\n    return 1\nfor n in range(count()):\n    optimizer.step()\n    save()\nsave()",
         "wsw|w",

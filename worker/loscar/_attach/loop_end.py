@@ -12,6 +12,7 @@ from __future__ import annotations
 import ast
 import functools
 import linecache
+import math
 import operator
 import os
 import sys
@@ -30,14 +31,11 @@ LoopNode = ast.For | ast.While | ast.ListComp | ast.GeneratorExp
 
 _IGNORED_DIRECTORIES = f"{Path(torch.__file__).parent}{os.sep}", f"{Path(__file__).parents[1]}{os.sep}"
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef
-_OPERATORS = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.FloorDiv: operator.floordiv}
-_FUNCTIONS: dict[str, Any] = {
-    "range": range,
-    "trange": range,
-    "tqdm": lambda values, *_: values,
-    "int": int,
-    "len": len,
-}
+_OPERATORS: dict[type, Any] = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Pow: pow}
+_OPERATORS |= {ast.Div: operator.truediv, ast.FloorDiv: operator.floordiv, ast.Mod: operator.mod}
+_FUNCTIONS: dict[str, Any] = {f.__name__: f for f in (range, int, len, round, math.ceil, math.floor)}
+_FUNCTIONS |= {"trange": range, "tqdm": lambda values, *_: values}
+_FUNCTIONS |= {"min": lambda *values: min(values), "max": lambda *values: max(values)}  # These consume no iterator.
 
 
 def script_frames(frame: FrameType | None) -> list[FrameType]:

@@ -55,6 +55,7 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
     WorkerReport,
 )
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.effects import (
     AggregateUpdate,
     GoodbyeReceived,
@@ -321,6 +322,8 @@ class Connection:
                     cause = earlier_cause  # The last attempt had too little time to get the same answer again.
             if self._leaving.is_set():
                 return
+            if self.engine.plan is not None:
+                retry.expects_loss = self.engine.plan.kind is RoundKind.END
             outcome = monitor.outcome(cause)
             if outcome.accepted:
                 resumable_until_s = -math.inf if outcome.cut is None else time.monotonic() + RESUME_TIMEOUT_S

@@ -67,6 +67,7 @@ class RetryPolicy:
         self, connect_timeout_s: float, server_timeout_s: float, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.num_connections = 0
+        self.expects_loss = False  # The server may exit after the end of the run, while the script still evaluates.
         self._connect_timeout_s = connect_timeout_s
         self._server_timeout_s = server_timeout_s
         self._clock = clock
@@ -128,7 +129,8 @@ class RetryPolicy:
         advice = self._record_cut(outcome.cut)
         if self.num_connections:
             self._check_timeout(cause, target, outcome, is_training=is_training)
-            self._log_loss(cause, target, is_training=is_training)
+            if not self.expects_loss:
+                self._log_loss(cause, target, is_training=is_training)
         else:
             self._on_never_connected(cause if advice is None else cause.with_hint(advice), target)
         if advice is not None and not self._has_advised:
