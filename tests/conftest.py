@@ -21,6 +21,8 @@ from hypothesis import settings
 
 # Test processes run in parallel. With a thread pool in each of them, PyTorch and NumPy would spin on the same cores.
 os.environ["OMP_NUM_THREADS"] = "1"
+# Importing `loscar` would set this too late, because the harness imports gRPC first.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 sys.path.insert(0, str(Path(__file__).parent / "harness"))
 sys.path.insert(0, str(Path(__file__).parent / "protocol"))

@@ -23,7 +23,7 @@ STEPS = 48
 ACCUMULATION = int(os.environ.get("ACCUMULATION", "3"))
 BATCH_SIZE = int(os.environ.get("BATCH_SIZE", "8"))
 
-record: dict[str, list[Any]] = {"trained": [], "losses": [], "rates": [], "samples": []}
+record: dict[str, list[Any]] = {"trained": [], "losses": [], "rates": [], "samples": [], "loaded": []}
 
 
 def record_batch(batch: list[float]) -> None:
@@ -56,6 +56,12 @@ class Network(nn.Module):
     def forward(self, inputs: Tensor, labels: Tensor | None = None) -> Any:
         outputs = self.head(self.body(inputs))[:, 0]
         return outputs if labels is None else {"loss": functional.mse_loss(outputs, labels), "logits": outputs}
+
+
+class RecordedSamples(list[Any]):
+    def __getitem__(self, index: Any) -> Any:
+        record["loaded"].append(index)
+        return super().__getitem__(index)
 
 
 def make_data(length: int) -> tuple[Tensor, Tensor]:
@@ -213,7 +219,7 @@ def trainer(model: Network, output: Path) -> None:
         report_to="none",
         use_cpu=True,
     )
-    fit = Trainer(model, arguments, train_dataset=samples, callbacks=callbacks)
+    fit = Trainer(model, arguments, train_dataset=RecordedSamples(samples), callbacks=callbacks)
     fit.train()
     assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists()
     record["rates"] += [entry["learning_rate"] for entry in fit.state.log_history if "learning_rate" in entry]
@@ -248,7 +254,8 @@ def lightning(model: Network, _: Path) -> None:
         from loscar.integrations.lightning import LoscarCallback
 
         callbacks.append(LoscarCallback(os.environ["CALLBACK"]))
-    loader = DataLoader(TensorDataset(*make_data(STEPS * ACCUMULATION * BATCH_SIZE)), BATCH_SIZE, shuffle=True)
+    samples: Any = RecordedSamples(zip(*make_data(STEPS * ACCUMULATION * BATCH_SIZE), strict=True))
+    loader = DataLoader(samples, BATCH_SIZE, shuffle=True)
     options: dict[str, Any] = {"accumulate_grad_batches": ACCUMULATION, "gradient_clip_val": 1.0, "logger": False}
     fit, module = pl.Trainer(max_epochs=1, callbacks=callbacks, enable_checkpointing=False, **options), Module()
     if "FIND_RATE" in os.environ:

@@ -676,6 +676,7 @@ def test_grpc_fork_support_is_disabled_before_grpc_is_imported(processes: Proces
     script = textwrap.dedent(
         f"""
         import os, sys
+        del os.environ["GRPC_ENABLE_FORK_SUPPORT"]
         class Spy:
             def find_spec(self, name, path=None, target=None):
                 if name == "grpc":

@@ -125,6 +125,7 @@ def test_trainers_skip_whole_training_steps_and_log_the_loss_of_the_fleet(
     assert all(len(record["trained"]) > ACCUMULATION for record in records)
     assert first["rates"] == second["rates"]
     assert first["test_loss"] < 1.0
+    assert sum(len(record["loaded"]) for record in records) < 1.5 * STEPS * ACCUMULATION * split_work_script.BATCH_SIZE
 
 
 @pytest.mark.slow

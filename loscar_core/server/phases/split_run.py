@@ -6,7 +6,7 @@ The lead's loop is the reference for all others. Checkpoints describe it, so a r
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from math import isfinite
 
 from loscar_core.data.micro_batch_schedule import ScheduledWorker
@@ -230,7 +230,8 @@ def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker,
         return False
     if any(first.order == second.order != 0 for first, second in pairs):
         is_same_order = all(first.order == second.order for first, second in pairs)
-        return is_same_order and always_differ("digest") and all(a.digest != b.digest for a, b in common)
+        differ = (a.digest != b.digest for a, b in chain(pairs, common) if a.digest and b.digest)  # Both have loaded.
+        return is_same_order and sum(islice(differ, NUM_COMPARED_STEPS)) == NUM_COMPARED_STEPS and all(differ)
     if (always_differ("order") or always_differ("digest")) and member.should_warn_once(OneTimeWarning.BATCH_ORDER):
         # With independent orders and equal shares, a sample is in both halves, or in neither, with probability 1/4.
         count = f"about {own.dataset_size // 4} of the {own.dataset_size}" if own.order else "about 25% of the"

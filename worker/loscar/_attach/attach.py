@@ -287,7 +287,7 @@ class AttachContext(DeferredSession):
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
         tokenizers = [tokenizer for cls in _tokenizer_classes() for tokenizer in live_instances(cls)]
-        return dataset_metadata(self._gate and self._gate.latest_dataset) | tokenizer_metadata(tokenizers)
+        return dataset_metadata(self._gate and self._gate.history.latest_dataset) | tokenizer_metadata(tokenizers)
 
 
 def _patch_trainer(patches: Patches, module: ModuleType) -> None:

@@ -124,11 +124,12 @@ class SampleSelection(NamedTuple):
     dataset_size: int
     load: Callable[[object], object]
 
-    def digest(self) -> int:
-        """Return a 32-bit hash of the indices, or 0 if a sampler yields something else than numbers."""
-        with suppress(TypeError, ValueError, OverflowError):
-            return crc32(np.asarray(self.indices, "<i8").tobytes()) or 1
-        return 0
+
+def digest_indices(indices: object) -> int:
+    """Return a 32-bit hash of a batch's indices, or 0 if a sampler yields something else than numbers."""
+    with suppress(TypeError, ValueError, OverflowError):
+        return crc32(np.asarray(indices, "<i8").tobytes()) or 1
+    return 0
 
 
 def digest_weights(optimizer: Optimizer) -> str:

@@ -32,6 +32,7 @@ from loscar._attach.model_discovery import has_stepped, live_instances
 from loscar._attach.output_replay import CallSite
 from loscar._attach.script_settings import describe_script, scheduled_steps
 from loscar._attach.side_effects import OwnRandomNumbers
+from loscar._attach.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.work_splitting import ASK_REMEDY, MicroBatch, WorkSplitter, cannot_split_error
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
@@ -66,6 +67,7 @@ class ScriptHistory:
         num_omitted_steps: Number of steps before joining, which a gradient scaler has omitted because of overflows.
         num_questions: Number of calls of `should_compute`.
         asks_if_catching_up: Whether the script has called `is_catching_up`.
+        latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
         loaded_batch: What a `DataLoader` has yielded since the last pass began, or None.
         loaded_samples: The samples of that batch, or None if they are unknown.
         is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
@@ -78,6 +80,7 @@ class ScriptHistory:
     num_omitted_steps: int = 0
     num_questions: int = 0
     asks_if_catching_up: bool = False
+    latest_dataset: object = None
     loaded_batch: object = None
     loaded_samples: SampleSelection | None = None
     is_interrupted: bool = False
@@ -119,7 +122,7 @@ class Loop:
         self._step = 0  # The script's current step, counting those before it was resumed.
         self._index = 0  # Of the next pass in its step.
         self._weight = 1.0  # Of the latest pass's gradient; 0 if the pass is skipped.
-        self._passes_at_update = 0
+        self._passes_at_update = self._passes_before_joining = 0
         self._num_computed = 0  # Since the last update.
         self._applies_update = False
         self._num_steps_after_end = 0
@@ -134,11 +137,26 @@ class Loop:
     @property
     def is_behind(self) -> bool:
         """Whether the script still skips forward to the run, so that the model does not belong to its step."""
-        return not self.has_ended and self._splitter is not None and self._splitter.is_behind(self._steps_taken)
+        return not self.has_ended and self._splitter is not None and self._splitter.is_behind(self.steps_taken)
 
     @property
-    def _steps_taken(self) -> int:
+    def steps_taken(self) -> int:
         return self._step
+
+    @property
+    def total_passes(self) -> int:
+        return self._passes_before_joining + self.num_passes
+
+    @property
+    def may_skip(self) -> bool:
+        return self.splitter is None or self.splitter.has_peers or not self._weight
+
+    def will_skip(self, distance: int) -> bool:
+        """Return whether the batch of a pass is expected to be unused. The next pass has the `distance` 0."""
+        if self.splitter is None:
+            return True
+        steps, index = divmod(distance + (self._index if self.steps_taken == self._step else 0), self._per_step)
+        return distance >= 0 and not self.splitter.needs_batch(self.steps_taken + steps, index, distance)
 
     @property
     def _learning_rate(self) -> float:
@@ -187,16 +205,19 @@ class Loop:
 
     def _decide(self, data: object, num_samples: int) -> None:
         """Begin the next pass of the current step, and set `_weight`. `MicroBatch` describes the arguments."""
-        samples = None
+        inputs, samples = data, None
         if has_tensors(self._history.loaded_batch):  # The model's inputs may contain noise, or an encoder's results.
             data, samples = self._history.loaded_batch, self._history.loaded_samples
+        data = None if has_stand_ins(data) else data
         batch = MicroBatch(self._step, self._index, self._per_step, data, num_samples, samples, self._learning_rate)
         self._index += 1
         self.num_passes += 1
         self._history.loaded_batch = None
         splitter = self.splitter
         self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
-        self._num_computed += self._weight > 0
+        if self._weight:
+            self._num_computed += 1
+            load_stand_ins(inputs)
         self._restore_files()
 
     def on_backward(self, run: RunBackward, site: CallSite) -> None:
@@ -219,6 +240,7 @@ class Loop:
             splitter = self.splitter
             if splitter is not None and self.is_first_step:
                 self._num_computed = splitter.record_first_step(self._step, self._per_step)
+                self._passes_before_joining = self._per_step * (1 + self._history.num_omitted_steps)
             self._applies_update = splitter is not None and self._num_computed > 0
             if splitter is not None:
                 splitter.on_update(applies=self._applies_update)

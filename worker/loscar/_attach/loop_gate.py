@@ -5,21 +5,18 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 from torch.amp import GradScaler
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.utils.data import IterableDataset, dataloader
 
 from loscar._attach.asking_loop import AskingLoop
-from loscar._attach.batch_fingerprint import SampleSelection
-from loscar._attach.batch_repeater import BatchRepeater, epoch_length
+from loscar._attach.batch_loading import BatchLoading
 from loscar._attach.loop import Loop, ScriptHistory, scale_losses
 from loscar._attach.loop_end import current_stack
 from loscar._attach.model_discovery import live_instances, trainable_parameters
@@ -29,7 +26,7 @@ from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.work_splitting import cannot_split_error
 from loscar._torch.module_calls import iter_tensors
 from loscar._torch.patches import Patches
-from loscar._torch.private_api import LoaderIterator, disable_dynamo, find_update_rule
+from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import LoscarError
@@ -76,13 +73,10 @@ class LoopGate:
 
     Attributes:
         loop: The loop, or None before `start`.
-        latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
     """
 
     def __init__(self) -> None:
         self.loop: Loop | None = None
-        self.latest_dataset: object = None
-        self._repeater = BatchRepeater()
         self._session: Session | None = None
         self.history = ScriptHistory([current_stack()])
         self._patches = Patches()
@@ -95,12 +89,10 @@ class LoopGate:
         self._patches.replace(GradScaler, "step", self._on_scaler_step)
         self._patches.replace(GradScaler, "unscale_", self._on_unscale)
         self._patches.callback(register_module_parameter_registration_hook(self._on_new_parameter).remove)
-        self._indices: WeakKeyDictionary[LoaderIterator, dict[int, object]] = WeakKeyDictionary()
         self._probe: tuple[torch.Tensor, torch.Tensor] | None = None  # A parameter and its earlier norm.
         self._has_new_parameters = False  # Since `start`.
         all_threads = Patches()  # A script may load its batches in the background.
-        all_threads.replace(LoaderIterator, "__next__", self._on_next_batch)
-        all_threads.replace(LoaderIterator, "_next_index", self._on_next_indices)
+        BatchLoading(all_threads, self.history, self._loop_for_loader)
         self._patches.callback(all_threads.close)
         _open_gates.append(self)
 
@@ -161,35 +153,12 @@ class LoopGate:
         self.history.num_questions += 1
         return not isinstance(self.loop, AskingLoop) or self.loop.has_ended or self.loop.should_compute(batch)
 
-    def _on_next_indices(self, draw: Callable[[LoaderIterator], object], iterator: LoaderIterator) -> object:
-        indices = draw(iterator)
-        if isinstance(iterator._dataset, Sized) and not isinstance(iterator._dataset, IterableDataset):
-            pending = self._indices.setdefault(iterator, {})
-            pending[getattr(iterator, "_send_idx", iterator._num_yielded)] = indices  # Loader processes work ahead.
-            pending.pop(iterator._num_yielded - 1, None)
-        return indices
-
-    def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: LoaderIterator) -> Any:
-        self.latest_dataset = iterator._dataset
-        if self._session is None or self.loop is None or not torch.is_grad_enabled():
-            return load(iterator)
-        if self._session.finished:
-            return self._repeater.next_batch(load, iterator, self.loop.num_passes)
+    def _loop_for_loader(self) -> Loop | None:
         if self._patches.thread_id != threading.get_ident():
-            return load(iterator)
-        if isinstance(self.loop, AskingLoop):
+            return None
+        if isinstance(self.loop, AskingLoop) and torch.is_grad_enabled():
             self.loop.use_script_random_numbers()  # The loop may have abandoned its pass, as after a NaN.
-        batch = self.history.loaded_batch = load(iterator)
-        self.history.loaded_samples = None
-        if (indices := self._indices.get(iterator, {}).get(iterator._num_yielded - 1)) is not None:
-            kind: Any = dataloader._DatasetKind
-            fetcher = kind.create_fetcher(
-                kind.Map, iterator._dataset, iterator._auto_collation, iterator._collate_fn, 0
-            )
-            self.history.loaded_samples = SampleSelection(indices, len(fetcher.dataset), fetcher.fetch)
-        length = epoch_length(iterator)
-        self.history.loader_position = (iterator._num_yielded - 1, length) if length else None
-        return batch
+        return self.loop
 
     # --- Backward passes ------------------------------------------------------------------------------------
 

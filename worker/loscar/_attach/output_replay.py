@@ -20,7 +20,7 @@ import sys
 import traceback
 import weakref
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -33,8 +33,9 @@ from torch.utils import checkpoint
 
 from loscar._attach.model_discovery import live_instances
 from loscar._attach.side_effects import ModuleState, OwnRandomNumbers
+from loscar._attach.stand_in import load_stand_ins
 from loscar._attach.work_splitting import cannot_split_error
-from loscar._torch.private_api import disable_dynamo, pytree
+from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo, pytree
 
 VALUE_EXPORTS = frozenset({"numpy", "tolist", "__array__", "__dlpack__"})
 """Tensor methods that hand values to code whose results cannot be replayed."""
@@ -71,6 +72,7 @@ class _Output(Tensor):
     replay: OutputReplay
     placeholder: _Placeholder | None = None  # None if the values are true.
     pass_number = 0
+    handles_stand_ins = True
 
     @property
     def is_replayed(self) -> bool:
@@ -80,9 +82,11 @@ class _Output(Tensor):
     @disable_dynamo
     def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             # Other code can create instances too, for example by unpickling. Those have no attributes.
             sources = [x for x in pytree.tree_leaves((args, kwargs)) if isinstance(x, cls) and "replay" in vars(x)]
+            if not any(source.is_replayed for source in sources):
+                load_stand_ins((args, kwargs))
             if not sources or function in torch.overrides.get_default_nowrap_functions():  # Such as `_base`.
                 return function(*args, **kwargs)
             return sources[0].replay.run_operation(function, args, kwargs, sources)
@@ -116,12 +120,13 @@ class _Placeholder:
 
 
 def _as_plain(tensor: Tensor) -> Tensor:
-    with torch._C.DisableTorchFunctionSubclass():
+    with DisableTorchFunctionSubclass():
         return tensor.as_subclass(Tensor) if isinstance(tensor, _Output) else tensor
 
 
 def _shapes(leaves: Iterable[Any]) -> list[torch.Size]:
-    return [_as_plain(leaf).shape for leaf in leaves if isinstance(leaf, Tensor) and not leaf.is_nested]
+    with DisableTorchFunctionSubclass():
+        return [leaf.shape for leaf in leaves if isinstance(leaf, Tensor) and not leaf.is_nested]
 
 
 class _Recording:
@@ -194,7 +199,7 @@ class _ReplayedCall:
     arguments: Any
     result: list[_Placeholder | None]  # For each leaf.
     autocast_dtype: torch.dtype | None
-    input_versions: list[int] | None  # Only for a module.
+    input_versions: ItemsView[int, int] | None  # Only for a module.
 
 
 class _Operation(NamedTuple):
@@ -215,8 +220,8 @@ def _unless_checkpointed(site: CallSite, random_numbers: AbstractContextManager[
     return nullcontext() if any(filename == checkpoint.__file__ for filename, _ in site) else random_numbers
 
 
-def _versions(value: Any) -> list[int]:
-    return [leaf._version for leaf in pytree.tree_leaves(value) if type(leaf) is Tensor and not leaf.is_inference()]
+def _versions(value: Any) -> ItemsView[int, int]:
+    return {id(x): x._version for x in pytree.tree_leaves(value) if type(x) is Tensor and not x.is_inference()}.items()
 
 
 def _enclosing_modules() -> list[nn.Module]:
@@ -427,7 +432,7 @@ class OutputReplay:
         previous = known.output
         assert previous is not None
         shapes = _shapes(pytree.tree_leaves((args, kwargs)))
-        # After the run, loaders repeat one batch. A recording with its shapes then serves all remaining passes.
+        # After the run, a recording with the current shapes serves all further passes that have them.
         is_outdated = self._has_outdated_shapes and shapes != known.input_shapes
         self._has_outdated_shapes = False
         if known.changed_attribute is not None and self._is_training():
@@ -458,6 +463,7 @@ class OutputReplay:
     def _compute(self, known: _ModelCall, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Call the module, and occasionally check whether that changes an attribute."""
         self.num_computed_calls += 1
+        load_stand_ins((args, kwargs))
         if any(isinstance(leaf, _Output) for leaf in pytree.tree_leaves((args, kwargs))):
             args, kwargs = pytree.tree_map_only(_Output, _as_plain, (args, kwargs))
         is_due = known.num_computed < FIRST_STATE_CHECKS or known.num_computed % STATE_CHECK_INTERVAL == 0
@@ -552,8 +558,9 @@ class OutputReplay:
             return
         args, kwargs = pytree.tree_map_only(_Placeholder, lambda placeholder: placeholder.true_value, call.arguments)
         is_module = call.input_versions is not None
-        if is_module and call.input_versions != _versions(call.arguments) and self._is_training():
+        if call.input_versions and not call.input_versions <= _versions(call.arguments) and self._is_training():
             raise cannot_split_error("it needs the output of a skipped pass after overwriting that pass's input")
+        load_stand_ins((args, kwargs))
         with self.suspend(), torch.no_grad(), autocast, nullcontext() if is_module else self._random_numbers:
             values = pytree.tree_leaves(call.function(*args, **kwargs))
             for placeholder, value in zip(call.result, values, strict=False):
@@ -604,6 +611,7 @@ class OutputReplay:
                 self.compute_replayed(pass_number, READS_VALUES)
 
         is_replayed = any(source.is_replayed for source in sources)
+        load_stand_ins((args, kwargs))
         with _unless_checkpointed(site, self._random_numbers):
             result = function(*args, **kwargs)
         values = result if isinstance(result, (tuple, list)) and not isinstance(result, torch.Size) else [result]

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from loscar._attach.batch_fingerprint import count_samples
 from loscar._attach.loop import Loop, ScriptHistory
 from loscar._attach.side_effects import DataFlowTracker, ModuleState
+from loscar._attach.stand_in import has_stand_ins, use_templates
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
@@ -51,7 +52,7 @@ class _TrainerLoop(Loop):
     ) -> None:
         super().__init__(session, optimizer, patches, history)
         self._trainer = trainer
-        self._step = self._steps_taken
+        self._step = self.steps_taken
         self._own_loss: Tensor | None = None  # Of the last computed micro-batch, as a mean over its samples.
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
@@ -72,7 +73,7 @@ class _TrainerLoop(Loop):
 
     def _begin_pass(self, batch: object, num_samples: int) -> None:
         """Decide whether the trainer's next micro-batch is this worker's, and set `_weight`."""
-        step = self._steps_taken
+        step = self.steps_taken
         if step < self._step or (step == self._step and self._index and not self._has_new_passes):
             self.refuse(
                 "its trainer has started again, as for a second training or a smaller batch size",
@@ -142,10 +143,20 @@ class TransformersLoop(_TrainerLoop):
                 "its trainer generates the samples of several micro-batches at once",
                 "set steps_per_generation and num_iterations to 1",
             )
+        self._num_operations = 0
         patches.replace(trainer, "training_step", self._training_step)
+        patches.replace(trainer, "floating_point_ops", self._count_operations)
+        if hasattr(trainer, "_get_num_items_in_batch"):
+            patches.replace(trainer, "_get_num_items_in_batch", _count_labels)
+
+    def _count_operations(self, count: Callable[..., int], inputs: Any) -> int:
+        """Repeat the last estimate for a skipped micro-batch, because the trainer's own visits all modules."""
+        if not self.is_skipping:
+            self._num_operations = count(inputs)
+        return self._num_operations
 
     @property
-    def _steps_taken(self) -> int:
+    def steps_taken(self) -> int:
         return int(self._trainer.state.global_step)
 
     @property
@@ -184,8 +195,14 @@ class TransformersLoop(_TrainerLoop):
         return 1 / getattr(trainer, "current_gradient_accumulation_steps", self._per_step)
 
     def after_step(self) -> None:
-        if self._steps_taken + 1 >= self._total_steps():
+        if self.steps_taken + 1 >= self._total_steps():
             self.finish()
+
+
+def _count_labels(count: Callable[..., Any], batch_samples: list[Any], *args: Any, **kwargs: Any) -> Any:
+    """Count the labels of a step, assuming that a batch which was not loaded has as many as an earlier one."""
+    batches = [use_templates(dict(b)) if isinstance(b, Mapping) and has_stand_ins(b) else b for b in batch_samples]
+    return count(batches, *args, **kwargs)
 
 
 class LightningLoop(_TrainerLoop):
@@ -203,7 +220,7 @@ class LightningLoop(_TrainerLoop):
         patches.replace(type(trainer.lightning_module), "log", self._log)  # An instance's attribute would be pickled.
 
     @property
-    def _steps_taken(self) -> int:
+    def steps_taken(self) -> int:
         return int(self._trainer.global_step)
 
     @property

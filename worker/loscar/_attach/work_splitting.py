@@ -16,10 +16,9 @@ from dataclasses import replace
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-import torch
 from torch.optim import Optimizer
 
-from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection
+from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._attach.local_state import LocalState
 from loscar._attach.step_scaling import MAX_STEPS_PER_UPDATE, OptimizerScaler, scale_running_statistics
 from loscar._torch.private_api import NormBase
@@ -47,6 +46,9 @@ DRAIN_TIMEOUT_S = 20.0
 
 NUM_RELOADS = 16
 """A batch has no random augmentation if it has the same values this many times."""
+
+NUM_FIRST_COMPARED_STEPS, COMPARISON_INTERVAL_STEPS = 6, 48
+"""All machines load a batch in their first steps and at this interval, so that the server can compare their data."""
 
 MIN_LOOKAHEAD_S = 0.2
 MAX_REGULAR_LOOKAHEAD_S = 30.0
@@ -153,6 +155,8 @@ class WorkSplitter:
             session.status.joined_at_start or 0 < first_step == self._sync.communicator.status.global_steps
         )
         self._per_step = 1
+        self._first_step = first_step
+        self._prefetch_distance = 0
         self._hasher = BatchHasher()
         self._current_step: StepFingerprint | None = None
         self._ended_steps: deque[StepFingerprint] = deque(maxlen=MAX_REPORTED_STEPS)
@@ -302,6 +306,18 @@ class WorkSplitter:
         self._step_weights[batch.index :] = [weight]
         return weight
 
+    def needs_batch(self, step: int, index: int, distance: int) -> bool:
+        """Return whether to load a micro-batch that follows the next one after `distance` passes."""
+        self._prefetch_distance = distance
+        is_recent = step > self._cursor.assignment.ledger.end // TICKS_PER_STEP - MAX_REPORTED_STEPS
+        is_compared = step % COMPARISON_INTERVAL_STEPS == 0 and is_recent
+        if not index and (is_compared or step <= self._first_step + NUM_FIRST_COMPARED_STEPS):
+            return True
+        with self._mailbox.condition:
+            if self.takes_whole_steps and index:
+                index = self._per_step if step < self._step else 0
+            return self._cursor.is_own(step, index, self._per_step) is not False
+
     def ignore_pass_duration(self) -> None:
         """Leave the current pass out of the speed estimates, because it does not do what its kind usually does."""
         self._running_timer = None
@@ -315,6 +331,8 @@ class WorkSplitter:
         return time.perf_counter() - self._stats.idle_s
 
     def _record_fingerprint(self, batch: MicroBatch) -> None:
+        if batch.samples is not None and batch.data is not None:
+            self._refuse_other_data(batch.data, batch.samples)
         step = self._current_step
         if step is None or step.step != batch.step:
             if step is not None:
@@ -322,9 +340,10 @@ class WorkSplitter:
                     self._ended_steps.append(step)
             step = StepFingerprint(batch.step, 0, 0, 0, learning_rate=batch.learning_rate)
             if batch.samples is not None:
-                self._refuse_other_data(batch.data, batch.samples)
-                step = replace(step, order=batch.samples.digest(), dataset_size=batch.samples.dataset_size)
-            step = replace(step, digest=self._hasher.digest(batch.data))
+                step = replace(
+                    step, order=digest_indices(batch.samples.indices), dataset_size=batch.samples.dataset_size
+                )
+            step = replace(step, digest=0 if batch.data is None else self._hasher.digest(batch.data))
         self._current_step = replace(
             step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
         )
@@ -335,7 +354,7 @@ class WorkSplitter:
             return
         self._may_have_other_data = False
         expected = copy(self._hasher).digest(data)
-        with suppress(Exception), torch.random.fork_rng([]):  # A dataset may work only in the loader's processes.
+        with suppress(Exception):  # A loader without a batch size has other indices.
             reloaded = (copy(self._hasher).digest(samples.load(samples.indices)) for _ in range(NUM_RELOADS))
             self._may_have_other_data = all(digest == expected for digest in reloaded)
         if self._may_have_other_data:
@@ -382,7 +401,8 @@ class WorkSplitter:
         network_s = max(self._min_lookahead_s, 4 * (self._connection.rtt_s or 0.0))
         compute_s = self._compute_timer.mean_s
         slow_start_s = self._num_computed * compute_s  # The first estimates of the speeds are rough.
-        return max(min(max(regular_s, network_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
+        prefetch_s = 2 * self._prefetch_distance * compute_s  # A loader must know its batches that early.
+        return max(min(max(regular_s, network_s + prefetch_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
 
     def _make_report(self) -> MicroBatchReport:
         steps = tuple(self._ended_steps)
@@ -470,10 +490,10 @@ class WorkSplitter:
         if 2 * skip_s > compute_s:
             log.warning(
                 "skipping a micro-batch takes %.3g s and computing one %.3g s, so more machines will gain little. "
-                "Every machine loads all batches%s",
+                "Every machine loads all batches of a stream, and of any source but a map-style DataLoader%s",
                 skip_s,
                 compute_s,
-                self.slow_skip_remedy and f" and runs all code outside the trained model; {self.slow_skip_remedy}",
+                self.slow_skip_remedy and f". It also runs all code outside the trained model; {self.slow_skip_remedy}",
             )
         if self._steps_per_update > MAX_STEPS_PER_UPDATE + 1:
             log.warning(

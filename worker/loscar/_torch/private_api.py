@@ -5,7 +5,8 @@ a PyTorch version without one of them causes that error, and not an ImportError.
 
 The worker also replaces these attributes of other libraries for a while:
 
-- Transformers: `Trainer.train`, `Trainer.training_step`, and `on_evaluate` of early stopping callbacks.
+- Transformers: `train`, `training_step`, `floating_point_ops` and `_get_num_items_in_batch` of `Trainer`, and
+  `on_evaluate` of early stopping callbacks.
 - Lightning: `Trainer.fit`, `Strategy.training_step`, `LightningModule.log`, the loggers' `log_metrics`, the
   validation loop's `run`, and the hooks of checkpoint and early stopping callbacks.
 - safetensors: `serialize_file`.
@@ -41,7 +42,7 @@ PRIVATE_NAMES = {
     "torch.utils._pytree:tree_map_only": "nested inputs and outputs",
     "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__": "batch fingerprints (patched)",
     "torch.utils.data.dataloader:_BaseDataLoaderIter._next_index": "the order of the samples (patched)",
-    "torch.utils.data.dataloader:_DatasetKind.create_fetcher": "telling random augmentation from different data",
+    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._try_put_index": "batches that are not loaded",
     "torch.nn:Module._apply": "casts of the model after its training (patched)",
     "torch:Tensor._version": "changes of tensors",
 }
@@ -90,6 +91,7 @@ def check_private_api() -> None:
 
 
 try:
+    from torch._C import DisableTorchFunctionSubclass
     from torch._compile import _disable_dynamo as disable_dynamo
     from torch.nn.modules.batchnorm import _NormBase as NormBase
     from torch.utils import _pytree as pytree
@@ -98,4 +100,12 @@ except ImportError:
     check_private_api()
     raise
 
-__all__ = ["LoaderIterator", "NormBase", "check_private_api", "disable_dynamo", "find_update_rule", "pytree"]
+__all__ = [
+    "DisableTorchFunctionSubclass",
+    "LoaderIterator",
+    "NormBase",
+    "check_private_api",
+    "disable_dynamo",
+    "find_update_rule",
+    "pytree",
+]

@@ -1,0 +1,177 @@
+"""Tests that a worker loads only its own batches, and that a stand-in never takes the place of a batch that matters.
+
+PyTorch 2.13 lets a loader's iterator ask its sampler through `_next_index`, and with processes, it dispatches nothing
+if that raises StopIteration (`_try_put_index` in torch/utils/data/dataloader.py).
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import logging
+import pickle
+import random
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from processes import Processes
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, Dataset
+
+import loscar
+from loscar._attach.stand_in import DeferredBatch
+from loscar._attach.work_splitting import WorkSplitter
+from loscar_core.data.micro_batches import MicroBatchCursor
+
+pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
+
+NUM_BATCHES, BATCH_SIZE = 30, 2
+
+
+class Numbers(Dataset[Any]):
+    """Each sample holds its index and a draw from each global generator. Loads are counted across processes."""
+
+    def __init__(self) -> None:
+        self.loads = torch.zeros(len(self)).share_memory_()
+
+    def __len__(self) -> int:
+        return NUM_BATCHES * BATCH_SIZE
+
+    def __getitem__(self, index: int) -> Any:
+        self.loads[index] += 1
+        return torch.tensor([index, random.random(), np.random.rand(), torch.rand(()).item()]), index
+
+
+@pytest.fixture
+def run(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The context of a run in which this worker computes every third step."""
+    monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 3 == 0)
+    monkeypatch.setattr(WorkSplitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
+    return loscar.attach(processes.server("--min-workers", "1", "--split-work").address)
+
+
+def train(run: Any, batches: Iterable[Any], after_step: Callable[..., Any] = lambda *_: None) -> Tensor:
+    """Train on all batches, and return the inputs that have given the model a gradient."""
+    model = nn.Sequential(nn.Linear(4, NUM_BATCHES * BATCH_SIZE))
+    trained: list[Any] = []
+
+    def observe(_: nn.Module, inputs: tuple[Tensor], output: Tensor) -> None:
+        def on_gradient(gradient: Tensor) -> None:
+            if gradient.any():
+                assert gradient.argmin(1).tolist() == inputs[0][:, 0].tolist(), "the labels belong to another batch"
+                trained.append(inputs[0].tolist())
+
+        if output.requires_grad:
+            output.register_hook(on_gradient)
+
+    nn.init.zeros_(model[0].weight)
+    model[0].register_forward_hook(observe)
+    optimizer = torch.optim.SGD(model.parameters(), 1e-9)
+    with run:
+        for inputs, labels, *_ in batches:
+            functional.cross_entropy(model((2 * inputs.to("cpu").float()).div_(2)), labels.view(-1)).backward()
+            optimizer.step()
+            after_step(model, inputs, labels)
+    return torch.tensor(trained)
+
+
+def epochs(loader: Iterable[Any]) -> Iterable[Any]:
+    return itertools.chain.from_iterable([loader] * 3)
+
+
+def assert_own_batches(trained: Tensor) -> None:
+    assert trained[:, 0, 0].tolist() == 3 * list(range(0, NUM_BATCHES * BATCH_SIZE, 3 * BATCH_SIZE))
+
+
+@pytest.mark.parametrize("options", [{}, {"num_workers": 2}, {"num_workers": 1, "persistent_workers": True}], ids=str)
+def test_worker_loads_its_own_batches_with_fresh_random_numbers(options: dict[str, Any], run: Any) -> None:
+    dataset, states = Numbers(), []
+    loader = DataLoader(dataset, BATCH_SIZE, generator=torch.Generator(), **options)
+
+    def record_generators(*_: object) -> None:
+        states.append((random.getstate(), str(np.random.get_state()), torch.get_rng_state().tolist()))
+
+    trained = train(run, epochs(loader), record_generators)
+    assert_own_batches(trained)
+    assert dataset.loads[-12:].tolist() == [3, 3, 0, 0, 0, 0] * 2
+    assert len(trained[..., 3].unique()) == trained[..., 3].numel()
+    assert states[0] == states[-1]
+
+
+@pytest.mark.parametrize("num_workers", [0, 1])
+def test_evaluation_of_a_skipped_batch_gets_its_values(
+    num_workers: int, run: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "loscar")
+    seen: list[float] = []
+    loader = DataLoader(Numbers(), BATCH_SIZE, num_workers=num_workers)
+    assert_own_batches(train(run, epochs(loader), lambda _, inputs, __: seen.extend(inputs[:, 0].tolist())))
+    assert seen == 3 * list(range(NUM_BATCHES * BATCH_SIZE))
+    assert "loads all batches, because the script uses their values" in caplog.text
+
+
+def test_cached_stand_in_is_loaded_when_a_later_pass_trains_it(run: Any) -> None:
+    def cached() -> Iterable[Any]:
+        yield from itertools.islice(itertools.cycle(itertools.islice(DataLoader(Numbers(), BATCH_SIZE), 29)), 87)
+
+    assert train(run, cached())[:, 0, 0].tolist() == [step % 29 * BATCH_SIZE for step in range(0, 87, 3)]
+
+
+def test_iterator_that_outlives_the_run_yields_all_its_remaining_batches(run: Any) -> None:
+    batches = iter(DataLoader(Numbers(), BATCH_SIZE, num_workers=2))
+    train(run, itertools.islice(batches, 20))
+    assert sorted(int(labels[0]) for _, labels in batches) == list(range(40, 60, BATCH_SIZE))
+
+
+class Captioned(Numbers):
+    def __getitem__(self, index: int) -> Any:
+        return *super().__getitem__(index), "a caption"
+
+
+class Sequential(Numbers):
+    def __getitem__(self, _: int) -> Any:
+        return super().__getitem__(int(self.loads.sum()) % len(self))
+
+
+@pytest.mark.parametrize("cls", [Captioned, Sequential])
+def test_dataset_that_a_stand_in_cannot_represent_is_loaded_completely(cls: type[Numbers], run: Any) -> None:
+    dataset = cls()
+    train(run, epochs(DataLoader(dataset, BATCH_SIZE)))
+    assert dataset.loads.min() == 3
+
+
+def write_through_view(x: Tensor) -> Tensor:
+    x.view(-1)[1:].mul_(3)
+    x[x == 0] = -1
+    return x
+
+
+USES: dict[str, Callable[[Tensor], Any]] = {
+    "arithmetic": lambda x: (1 - x.double().flip(0)) / 2 + x.data,
+    "write through a view": write_through_view,
+    "mask": lambda x: len(x[x != 2]),
+    "shape": lambda x: x.shape[1],
+    "accumulator": lambda x: torch.zeros(()).add_(x[1, 1]),
+    "parameter": lambda x: x * nn.Parameter(torch.ones(())),
+    "numpy": np.asarray,
+    "iteration": lambda x: torch.stack(list(x)),
+    "copy": copy.deepcopy,
+    "pickle": lambda x: pickle.loads(pickle.dumps(x)),
+    "constructor": lambda x: torch.as_tensor(x, dtype=torch.float64),
+    "variable": torch.autograd.Variable,
+    "subclass": lambda x: x.as_subclass(Tensor),
+    "legacy constructor": torch.FloatTensor,
+    "script": lambda x: torch.jit.CompilationUnit("def f(x):\n    return x + 1\n").f(x),
+}
+
+
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+def test_any_use_of_a_stand_in_gives_the_result_of_the_true_batch(use: Callable[[Tensor], Any]) -> None:
+    true, template = torch.arange(6.0).view(2, 3), torch.full((2, 4), 9.0)
+    stand_in = DeferredBatch(true.clone, 2, has_known_shapes=False).make_stand_in(template)
+    assert torch.as_tensor(use(stand_in)).tolist() == torch.as_tensor(use(true.clone())).tolist()
+    assert (template == 9).all()

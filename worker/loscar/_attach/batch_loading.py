@@ -1,0 +1,267 @@
+"""Lets a map-style `DataLoader` load only the batches that this worker computes, and yield stand-ins for the others.
+
+The sampler draws all indices at its usual pace. The n-th batch of an epoch is expected in the n-th pass of that epoch.
+Each training batch is loaded with a seed of its own, so that loading leaves the script's generators equal on all
+machines, and no two machines repeat each other's random augmentation.
+
+The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import secrets
+from collections import deque
+from collections.abc import Callable, Iterator, Sized
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
+from loscar._attach.loop import Loop, ScriptHistory
+from loscar._attach.output_replay import CallSite, call_site
+from loscar._attach.stand_in import DeferredBatch, alias_batch, has_only_tensors
+from loscar._torch.module_calls import iter_tensors
+from loscar._torch.patches import Patches
+from loscar._torch.private_api import LoaderIterator
+
+log = logging.getLogger("loscar.worker")
+
+MAX_LATE_LOADS = 8.0
+LATE_LOADS_PER_STAND_IN = 0.1
+"""A loader loads everything once its stand-ins have needed their values too often: in a burst, or at this rate."""
+
+
+def _seed_generators(seed: int, result: object = None) -> object:
+    random.seed(seed)
+    np.random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    return result
+
+
+@contextmanager
+def _seeded(seed: int) -> Iterator[None]:
+    with ExitStack() as undo:
+        undo.callback(random.setstate, random.getstate())
+        undo.callback(np.random.set_state, np.random.get_state())
+        undo.callback(torch.set_rng_state, torch.get_rng_state())
+        _seed_generators(seed)
+        yield
+
+
+class _Request(NamedTuple):
+    """The indices of a batch. A loader process receives only the indices, and seeds its generators as it does so."""
+
+    indices: Any = None
+    seed: int = 0
+    is_deferred: bool = False
+
+    def __reduce__(self) -> Any:
+        return _seed_generators, (self.seed, self.indices)
+
+
+@dataclass
+class _Source:
+    """What is known about the epochs over one dataset that begin at one place in the script.
+
+    Attributes:
+        is_training: Whether a training pass has followed one of the batches.
+        template: The latest batch of the usual `size`, or None.
+        is_checked: Whether a batch was loaded twice, to see that its indices and its seed determine it.
+    """
+
+    is_training: bool = False
+    template: object = None
+    size: int = 0
+    has_fixed_shapes: bool = True
+    is_checked: bool = False
+    loads_all: bool = False
+    late_loads: float = 0.0
+
+    def load_all(self, reason: str) -> None:
+        if not self.loads_all:
+            log.info("every machine loads all batches, because %s", reason)
+        self.loads_all = True
+
+    def learn_from(self, batch: object, size: int, reload: Callable[[], object]) -> None:
+        """Make a loaded batch of `size` samples the template, if such batches can have stand-ins."""
+        if not has_only_tensors(batch):
+            self.load_all("they contain other values than tensors")
+        if self.loads_all or (self.is_checked and size != self.size):
+            return
+        if size == self.size:
+            old, new = ([tensor.shape for tensor in iter_tensors(value)] for value in (self.template, batch))
+            self.has_fixed_shapes &= old == new
+            if len(old) != len(new):
+                self.load_all("they differ in their number of tensors")
+            # Two machines that skip different batches would draw the same samples from a dataset's own generator.
+            elif not self.is_checked and BatchHasher().digest(reload()) != BatchHasher().digest(batch):
+                self.load_all("the dataset has a state or a generator of its own, like a stream")
+            self.is_checked = True
+        self.template, self.size = alias_batch(batch), size
+
+    def make_stand_in(self, load: Callable[[], object]) -> Any:
+        def load_late() -> object:
+            self.late_loads += 1
+            if self.late_loads > MAX_LATE_LOADS:
+                self.load_all("the script uses their values outside of the trained model and its loss")
+            return load()
+
+        self.late_loads = max(0.0, self.late_loads - LATE_LOADS_PER_STAND_IN)
+        return DeferredBatch(load_late, self.size, has_known_shapes=self.has_fixed_shapes).make_stand_in(self.template)
+
+
+@dataclass
+class _Epoch:
+    """One pass of an iterator over its sampler. `requests` have been drawn, but not yielded."""
+
+    sampler: object
+    source: _Source
+    reload: Callable[..., Any]
+    first_pass: int
+    requests: deque[_Request]
+    num_drawn: int
+    length: int | None = None
+
+
+class _SingleBatch(list[object]):
+    """The sampler of a loader that `BatchLoading` leaves alone."""
+
+
+def _make_reloader(iterator: Any) -> Callable[..., Any]:
+    """Return a function that loads the batch with given indices and seed, in a process if `iterator` uses processes."""
+    options = {"dataset": iterator._dataset, "collate_fn": iterator._collate_fn, "generator": torch.Generator()}
+    if has_processes := iterator._num_workers > 0:
+        context = iterator._workers[0]._start_method
+        options |= {"num_workers": 1, "worker_init_fn": iterator._worker_init_fn, "multiprocessing_context": context}
+
+    def reload(indices: Any, seed: int = 0) -> Any:
+        seed = seed or secrets.randbits(32)
+        sampler: Any = _SingleBatch([_Request(indices, seed) if has_processes else indices])
+        with _seeded(seed):
+            return next(iter(DataLoader(batch_sampler=sampler, **options)))
+
+    return reload
+
+
+class BatchLoading:
+    """Patches all `DataLoader` iterators until `patches` is closed, and records their batches in `history`.
+
+    Args:
+        get_loop: Returns the script's loop if it has started and runs in the calling thread, and otherwise None.
+    """
+
+    def __init__(self, patches: Patches, history: ScriptHistory, get_loop: Callable[[], Loop | None]) -> None:
+        self._history = history
+        self._get_loop = get_loop
+        self._epochs: WeakKeyDictionary[Any, _Epoch] = WeakKeyDictionary()
+        self._sources: dict[tuple[int, CallSite], _Source] = {}
+        self._seeding = ExitStack()
+        patches.callback(self._request_deferred)
+        patches.replace(LoaderIterator, "_next_index", self._on_next_indices)
+        patches.replace(LoaderIterator, "__next__", self._on_next_batch)
+
+    def _find_epoch(self, iterator: Any) -> _Epoch | None:
+        """Return the iterator's current epoch, or None if the indices do not tell what it will yield."""
+        dataset = iterator._dataset
+        is_map = isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset)
+        if not (is_map and getattr(iterator, "_in_order", True)) or isinstance(iterator._index_sampler, _SingleBatch):
+            return None
+        epoch = self._epochs.get(iterator)
+        if epoch is None or epoch.sampler is not iterator._sampler_iter:  # Persistent workers reuse their iterator.
+            site = tuple(line for line in call_site() if line[0] != torch.utils.data.dataloader.__file__)
+            source = self._sources.setdefault((id(dataset), site), _Source())
+            loop = self._get_loop()
+            first_pass = loop.total_passes - iterator._num_yielded if loop else 0
+            num_drawn = getattr(iterator, "_send_idx", iterator._num_yielded)  # The epoch may be older than the patch.
+            requests = deque([_Request()] * (num_drawn - iterator._num_yielded))
+            epoch = _Epoch(iterator._sampler_iter, source, _make_reloader(iterator), first_pass, requests, num_drawn)
+            self._epochs[iterator] = epoch
+        return epoch
+
+    def _on_next_indices(self, draw: Callable[[LoaderIterator], Any], iterator: Any) -> object:
+        epoch = self._find_epoch(iterator)
+        if epoch is None:
+            return draw(iterator)
+        loop = self._get_loop()
+        indices = draw(iterator)
+        number, source = epoch.num_drawn, epoch.source
+        epoch.num_drawn += 1
+        is_standard = type(iterator).__module__ == DataLoader.__module__ and iterator._auto_collation
+        if loop is None or not (source.is_training and is_standard and isinstance(indices, Sized)):
+            epoch.requests.append(_Request(indices))
+            return indices
+        seed = hash((torch.initial_seed(), loop.steps_taken, number, digest_indices(indices))) % (2**32 - 1) + 1
+        # The first batch shows whether the epoch has other shapes, and Lightning's loop always computes it.
+        can_defer = number > 0 and source.is_checked and not source.loads_all and len(indices) == source.size
+        is_deferred = can_defer and loop.will_skip(epoch.first_pass + number - loop.total_passes)
+        epoch.requests.append(_Request(indices, seed, is_deferred))
+        if is_deferred:
+            raise StopIteration  # The iterator then loads nothing, and asks again later.
+        if iterator._num_workers:
+            return epoch.requests[-1]
+        self._seeding.enter_context(_seeded(seed))
+        return indices
+
+    def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
+        if isinstance(iterator._index_sampler, _SingleBatch):
+            return load(iterator)
+        history, epoch, loop = self._history, self._find_epoch(iterator), self._get_loop()
+        history.latest_dataset = iterator._dataset
+        is_observed = loop is not None and torch.is_grad_enabled()
+        samples = position = None
+        if epoch is None:
+            batch = load(iterator)
+        else:
+            if loop is not None and iterator._num_yielded:
+                epoch.source.is_training |= loop.total_passes > epoch.first_pass
+            request, batch = self._load_unless_deferred(load, iterator, epoch)
+            reload = partial(epoch.reload, request.indices, request.seed)
+            if request.is_deferred:
+                batch = epoch.source.make_stand_in(reload)
+            elif request.seed and loop is not None and loop.may_skip:
+                epoch.source.learn_from(batch, len(request.indices), reload)
+            if is_observed and epoch.length is None:  # A sampler may take long to count its batches.
+                epoch.length = 0
+                with suppress(TypeError, NotImplementedError):
+                    epoch.length = len(iterator)
+            samples = SampleSelection(request.indices, len(iterator._dataset), epoch.reload)
+            position = (iterator._num_yielded - 1, epoch.length) if epoch.length else None
+        if is_observed:
+            history.loaded_batch, history.loaded_samples, history.loader_position = batch, samples, position
+        return batch
+
+    def _load_unless_deferred(self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch) -> tuple[_Request, Any]:
+        requests, batch = epoch.requests, None
+        try:
+            if requests and requests[0].is_deferred:
+                iterator._try_put_index()
+            else:
+                batch = load(iterator)
+        except StopIteration:
+            if not (requests and requests[0].is_deferred):
+                raise
+        finally:
+            request = requests.popleft() if requests else _Request()
+            if request.seed:
+                self._seeding.close()
+        iterator._num_yielded += request.is_deferred
+        return request, batch
+
+    def _request_deferred(self) -> None:
+        """Let the iterators load their deferred batches after all, because the script may continue to use them."""
+        for iterator, epoch in self._epochs.items():
+            deferred = [request.indices for request in epoch.requests if request.is_deferred]
+            if deferred and not iterator._shutdown:
+                iterator._sampler_iter = chain(deferred, iterator._sampler_iter)
+                for _ in deferred:
+                    iterator._try_put_index()
+        self._sources.clear()
