@@ -47,6 +47,9 @@ multiplied by the position.
 FROZEN_INTEGER_TOLERANCE = 2e-2
 """Accepted relative difference for frozen integer tensors. Different hardware quantizes a few weights differently."""
 
+PACKED_TOLERANCE = 0.1
+"""That difference for uint8, in which 4-bit weights are packed. Loading them in another dtype first changes a few."""
+
 _ROTARY_TABLE = re.compile(r"inv_freq|(^|\.)freqs|(^|[._])(rope|rotary)")
 """Names of non-persistent buffers that determine what the weights mean. Others may be samples or statistics."""
 
@@ -253,7 +256,8 @@ def fingerprints_match(first: TensorSpec, second: TensorSpec) -> bool:
         return True  # Fingerprints are optional.
     norm = max(first.fingerprint[0], second.fingerprint[0])
     epsilon = max((DTYPE_EPSILON[spec.dtype] for spec in (first, second) if spec.dtype in DTYPE_EPSILON), default=None)
-    tolerance = norm * (FROZEN_INTEGER_TOLERANCE if epsilon is None else FROZEN_FLOAT_TOLERANCE + 4 * epsilon)
+    integer_tolerance = PACKED_TOLERANCE if first.dtype == "uint8" else FROZEN_INTEGER_TOLERANCE
+    tolerance = norm * (integer_tolerance if epsilon is None else FROZEN_FLOAT_TOLERANCE + 4 * epsilon)
     if any(abs(a - b) > tolerance for a, b in zip(first.fingerprint[:2], second.fingerprint[:2], strict=False)):
         return False
     if epsilon is None:

@@ -1,8 +1,10 @@
 // Two pretend accelerators for PyTorch. They compute immediately on the CPU, but simulate asynchronous execution: they
 // track when each stream would finish, whether memory accesses of streams are ordered, and what the host has observed.
-// KIND is the device type that they provide in a PyTorch build without it: CUDA, XPU, or PrivateUse1 for a new type.
+// KIND is the device type that they provide in a PyTorch build without it: CUDA, MPS, XPU or PrivateUse1.
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/detail/XPUHooksInterface.h>
+#include <ATen/detail/MPSHooksInterface.h>
+#include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/CachingHostAllocator.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
@@ -13,6 +15,8 @@
 #include <atomic>
 #include <chrono>
 #include <cstring>
+#include <deque>
+#include <unistd.h>
 #include <map>
 #include <mutex>
 #include <thread>
@@ -59,6 +63,8 @@ std::map<char*, Block> memory;
 std::list<PendingCopy> pending_copies;
 Clock host;
 double work_s;
+std::deque<double> in_flight;  // The times at which the latest kernels complete.
+c10::GeneratorImpl* own_generator = nullptr;
 size_t allocated = 0, peak = 0;  // Bytes of device memory.
 std::atomic<size_t> uploaded = 0, downloaded = 0;  // Bytes that were copied from and to the host.
 void (*report)(const char* kind, const char* what);
@@ -119,7 +125,15 @@ void wait(const Queue& queue, const char* what) {
 }
 
 // Queue an operation that accesses the given addresses, and return the clock at its completion.
-Clock launch(const char* what, int stream, std::vector<const void*> reads, std::vector<const void*> writes) {
+Clock launch(const char* what, int stream, std::vector<const void*> reads, std::vector<const void*> writes,
+             double seconds = 0) {
+    thread_local bool is_background = [] {
+        char name[16];
+        pthread_getname_np(pthread_self(), name, sizeof name);
+        return gettid() != getpid() && std::strncmp(name, "pt_autograd", 11);
+    }();
+    if (TYPE == c10::kMPS && is_background) report("background", what);
+    double has_room_s = 0;
     bool ordered = true;
     Queue queue;
     {
@@ -142,11 +156,13 @@ Clock launch(const char* what, int stream, std::vector<const void*> reads, std::
             }
         }
         queue.clock[stream] = count;
-        queue.done_s = std::max(queue.done_s, now()) + work_s;
+        queue.done_s = std::max(queue.done_s, now()) + work_s + seconds;
+        in_flight.push_back(queue.done_s);
+        if (in_flight.size() > MAX_QUEUED) has_room_s = in_flight.front(), in_flight.pop_front();
         queues[stream] = queue;
     }
     if (!ordered) report("unordered", what);
-    sleep_until(queue.done_s - MAX_QUEUED * work_s);
+    sleep_until(has_room_s);
     return queue.clock;
 }
 
@@ -274,6 +290,9 @@ struct Hooks final : at::JOIN(, KIND, HooksInterface) {
     void init() const override {}
     bool hasCUDA() const { return true; }  // Only some device types declare these two methods.
     bool hasXPU() const { return true; }
+    bool hasMPS() const { return true; }
+    bool isOnMacOSorNewer(unsigned, unsigned) const { return true; }
+    at::Allocator* getMPSDeviceAllocator() const { return &device_memory; }
     bool isBuilt() const override { return true; }
     bool isAvailable() const override { return true; }
     bool hasPrimaryContext(DeviceIndex) const override { return true; }
@@ -311,6 +330,7 @@ Tensor on_cpu(const Tensor& t) {
 }
 
 Tensor on_device(const Tensor& made) {
+    TORCH_CHECK_TYPE(TYPE != c10::kMPS || made.scalar_type() != at::kDouble, "MPS has no float64");
     c10::DispatchKeySet keys(KEY);
     Tensor device_tensor = at::detail::empty_strided_generic(
         made.sizes(), made.strides(), &device_memory, keys, made.scalar_type());
@@ -358,12 +378,23 @@ void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     }
     TORCH_CHECK(devices.size() < 2, name, " has tensors on ", *devices.begin(), " and ", *devices.rbegin());
     c10::DeviceGuard on(device);
+    bool is_random = false;
     for (auto tag : op.getTags()) {
+        is_random |= tag == at::Tag::nondeterministic_seeded;
+        if (schema.name() == "aten::index") continue;  // Integer indices make no real GPU wait.
         bool reads_values = tag == at::Tag::data_dependent_output || tag == at::Tag::dynamic_output_shape;
         if (reads_values) wait(queue_of(stream_of(current)), name);
     }
 
+    auto swap_generators = [] {
+        c10::GeneratorImpl* cpu = at::detail::getDefaultCPUGenerator().unsafeGetGeneratorImpl();
+        auto state = cpu->get_state();
+        cpu->set_state(*own_generator->get_state());
+        own_generator->set_state(*state);
+    };
+    if (is_random) swap_generators();
     op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
+    if (is_random) swap_generators();
 
     for (auto& [device_tensor, cpu] : given) {
         // mse_loss, for example, grows its output and then shrinks it again, which moves only the storage.
@@ -463,3 +494,11 @@ extern "C" size_t peak_bytes() {
 // Return the number of bytes that were copied to the devices, or from them, since the last call.
 extern "C" size_t uploaded_bytes() { return uploaded.exchange(0); }
 extern "C" size_t downloaded_bytes() { return downloaded.exchange(0); }
+
+extern "C" size_t allocated_bytes() { return allocated; }
+extern "C" void use_generator(c10::GeneratorImpl* generator) { own_generator = generator; }
+
+// Queue `count` kernels that take `seconds` together.
+extern "C" void busy(double seconds, int count) {
+    for (int i = 0; i < count; ++i) launch("busy", stream_of(current), {}, {}, seconds / count);
+}

@@ -20,7 +20,7 @@ class Report(NamedTuple):
 
     Attributes:
         kind: "wait" if the host waited for the device, or "unordered" if two streams used the same memory without
-            synchronization.
+            synchronization. On MPS, "background" if neither the main thread nor autograd's used the device.
         what: The operator, or the object of the wait.
         thread: Name of the thread.
         where: The project's functions on the call stack, with the innermost last.
@@ -54,6 +54,8 @@ def load() -> None:
 
     device = ctypes.CDLL(str(Path(__file__).with_name(LIBRARY)))
     device.pretend(_report, ctypes.c_double(float(os.environ.get("PRETEND_WORK_S", 0))))
+    generator = torch.Generator()
+    device.use_generator(ctypes.c_void_p(generator._cdata))
     accelerator = torch.accelerator
     if (current := accelerator.current_accelerator()) is not None and current.type != "privateuseone":
         name = current.type
@@ -77,9 +79,15 @@ def load() -> None:
         current_stream=lambda device=None: accelerator.current_stream(device),
         get_device_capability=lambda device=None: (8, 0),
         get_device_name=lambda device=None: "Pretend GPU",
-        manual_seed_all=lambda seed: None,
-        get_rng_state=lambda device=None: torch.get_rng_state(),
-        set_rng_state=lambda state, device=None: None,
+        default_generators=() if name == "mps" else (generator,),
+        _get_default_mps_generator=lambda: generator,
+        manual_seed_all=lambda seed: generator.manual_seed(seed),
+        get_rng_state=lambda device=None: generator.get_state(),
+        set_rng_state=lambda state, device=None: generator.set_state(state),
+        is_current_stream_capturing=lambda: False,
+        empty_cache=lambda: None,
+        memory_allocated=device.allocated_bytes,
+        queue_work=lambda seconds: device.busy(ctypes.c_double(seconds), 1),
         max_memory_allocated=device.peak_bytes,
         uploaded_bytes=device.uploaded_bytes,
         downloaded_bytes=device.downloaded_bytes,

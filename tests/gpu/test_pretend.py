@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import pytest
 from filelock import FileLock
+from processes import Processes
 
 DIRECTORY = Path(__file__).parent
 TESTS = DIRECTORY.parent
@@ -94,6 +96,29 @@ def test_workers_on_the_device_split_the_work_of_a_script(build: Build, tmp_path
     reports = run_with_device(build("CUDA"), f"env DEVICE=cuda {command}", tmp_path, 1e-5)
     assert "wait" in reports, "nothing has used the device"
     assert "unordered" not in reports
+
+
+@pytest.mark.parametrize(("kind", "loop"), [("CUDA", "plain"), ("CUDA", "trainer"), ("MPS", "plain")])
+def test_launched_script_keeps_its_memory_and_rarely_waits(
+    kind: str, loop: str, build: Build, processes: Processes, tmp_path: Path
+) -> None:
+    options = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--min-workers", "2"
+    command = sys.executable, str(DIRECTORY / "launched_script.py"), kind.lower(), loop
+    path = f"{build(kind)}{os.pathsep}{os.environ['PYTHONPATH']}"
+    launch = processes.loscar(
+        "launch", *options, "--", *command, cwd=tmp_path, PYTHONPATH=path, CUDA_VISIBLE_DEVICES="0,1"
+    )
+    assert launch.wait(250) == 0, launch.err
+    assert "If the script uses all of them by itself, add --workers 1" in launch.err
+    first, second = results = [json.loads(path.read_text()) for path in tmp_path.glob("result-*.json")]
+    assert first["draw"] == second["draw"]
+    for result in results:
+        assert result["background_uses"] == 0
+        assert result["waits_per_step"] < 20  # The model has over 100 tensors.
+        assert result["peak_bytes"] < 1.1 * result["first_peak_bytes"]
+        assert result["remaining_bytes"] < 1000
+    # The device works for 0.1 s in each pass, which a clock on the host alone would miss.
+    assert float(re.findall(r"computing one took (\S+) s", launch.err)[0]) >= 0.1
 
 
 @pytest.mark.timeout(600)

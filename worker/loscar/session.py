@@ -80,6 +80,7 @@ class SessionInternals:
     flat_model: FlatModel
     step_counter: StepCounter
     ranks: RankBroadcast | None
+    release_model: Callable[[], None]
     servers: ServerGroup | None = None
     on_final_model: Callable[[], None] = lambda: None
     should_stop_waiting: Callable[[], bool] = lambda: False
@@ -135,7 +136,7 @@ class Session:
         self._ranks = ranks
         self._step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
         self._samples = SampleCounter(flat_model.parameters)
-        self.internals = SessionInternals(flat_model, self._step_counter, ranks)
+        self.internals = SessionInternals(flat_model, self._step_counter, ranks, self._release_model)
         self._merge_check = MergeCheck(flat_model)
         self._pid = os.getpid()
         self._interrupted = False
@@ -522,7 +523,9 @@ class Session:
 
         def restore() -> None:
             final = self._servers.final_model()
-            if final is None:  # With `--final-round none`, each worker keeps its own model.
+            if (
+                final is None or not self._flat_model.parameters
+            ):  # With `--final-round none`, each worker keeps its own model.
                 return
             parameters, buffers = final
             if not self._flat_model.restore(None if keep_parameters else parameters, buffers):
@@ -798,6 +801,14 @@ class Session:
         # A later `state_dict`, which only a single rank allows, needs the flat model to merge the remaining updates.
         if self._ranks is not None or servers is None or servers.is_fully_merged:
             self._flat_model.unflatten()
+
+    def _release_model(self) -> None:
+        """Let go of the model of a finished run. The session still reports validation losses and writes its file."""
+        self._patches.close()
+        self._patches = Patches()
+        watch_validation(self._patches, self._report_validation_loss)
+        self._step_counter.optimizer = None
+        self._flat_model.release()
 
     def _close_after(self, error: BaseException | None) -> None:
         """Close the session, and report `error` to the server as the reason unless it is None or Ctrl+C."""

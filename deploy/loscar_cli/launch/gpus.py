@@ -55,5 +55,13 @@ def plan_worker_environments(command: Sequence[str], num_workers: int | None) ->
             f"omit the option, or select the GPUs with {VISIBLE_DEVICES}"
         )
     per_worker = max(1, len(gpus) // count)
+    if num_workers is None:
+        log.warning(
+            "starting one copy of the script for each of the %d GPUs. If the script uses all of them by itself, add "
+            "--workers 1: `Trainer` and `DataParallel` scripts that scale their batch with the visible GPUs now take "
+            "1/%d of the samples in a step, and a model with device_map='auto' must fit on one GPU",
+            count,
+            count,
+        )
     starts = (index * len(gpus) // count for index in range(count))
     return [threads | {VISIBLE_DEVICES: ",".join(gpus[start : start + per_worker])} for start in starts]

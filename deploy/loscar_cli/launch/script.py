@@ -23,7 +23,7 @@ from typing import Any
 
 from loscar._attach import startup
 from loscar._attach.script_report import ATTACH_ENV_VAR, PARENT_LOCK_FILE, FinalModelRecord, no_optimizer_step_error
-from loscar_cli.launch.gpus import plan_worker_environments
+from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
 from loscar_cli.launch.script_result import log_final_model, resolve_model_path
@@ -38,6 +38,7 @@ from loscar_proto.system.signals import ShutdownSignalHandler
 log = logging.getLogger("loscar")
 
 POLL_INTERVAL_S = 0.05
+EARLY_FAILURE_STEPS = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,6 +131,9 @@ class ScriptWorkers:
                 if lacks_hook.is_set():
                     raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
                 raise no_optimizer_step_error()
+            is_early_failure = status and self.stop_signal is None and monitor.status.step < EARLY_FAILURE_STEPS
+            if is_early_failure and VISIBLE_DEVICES in self._environments[0]:
+                log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
             record = FinalModelRecord.read(first.report_dir)
         await monitor.summarize()
         log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
@@ -162,6 +166,7 @@ class ScriptWorkers:
             "metrics": options.metrics and (options.metrics[0], options.metrics[1] + len(self._workers)),
             "joined": str(report_dir / "joined"),
             "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if is_first else None,
+            "gpus": variables.get(VISIBLE_DEVICES),
             "log_level": options.log_level,
             "startup": {**startup_settings(), "seed": seed},
         }

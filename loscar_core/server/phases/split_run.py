@@ -223,7 +223,7 @@ def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker,
     has_fixed_sizes = len({(first.num_samples, second.num_samples) for first, second in pairs}) == 1
     if has_fixed_sizes and always_differ("num_samples"):
         difference = f"this script has {own.num_samples} samples in step {own.step + 1} instead of {other.num_samples}"
-        raise _refusal(reference, difference, "Use the same product of batch size and accumulation")
+        raise _refusal(reference, difference, "Use the same product of batch size, accumulation and GPUs per worker")
     if not member.stats.report.steps and _has_other_rate(own, reference):
         raise behind_run_error(f"has set a learning rate of {own.learning_rate:.3g}, not {other.learning_rate:.3g},")
     if any(first.num_micro_batches != second.num_micro_batches for first, second in pairs):

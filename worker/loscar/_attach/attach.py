@@ -73,7 +73,7 @@ class AttachContext(DeferredSession):
         servers: The server address, or None to use the environment variable LOSCAR_JOIN.
         exit_on_finish: Whether to exit the block at the first step after the run has finished.
         options: Further keyword arguments for `loscar.join`.
-        on_join: Called with the session after joining.
+        on_join: For a block around a whole process, a function that is called with the session after joining.
 
     Attributes:
         session: The session, or None before the first optimizer step.
@@ -85,7 +85,7 @@ class AttachContext(DeferredSession):
         *,
         exit_on_finish: bool,
         options: dict[str, Any],
-        on_join: Callable[[Session], None] = lambda _: None,
+        on_join: Callable[[Session], None] | None = None,
     ) -> None:
         super().__init__(servers, **options)
         self._exit_on_finish = exit_on_finish
@@ -140,6 +140,21 @@ class AttachContext(DeferredSession):
         if self._schedule is not None and self.finished and not self.has_training_ended:
             self._schedule.warn_if_cut_off()
         super().finish_training()
+        self._release_model()
+
+    def _release_model(self) -> None:
+        """Let a script free its trained model, unless it may still use the session, whose methods need that."""
+        session = self.session
+        if self._on_join is None or session is None or session.closed or session.internals.ranks is not None:
+            return
+        assert session.internals.servers is not None
+        if session.finished and session.internals.servers.final_model() is not None:
+            if self.loop is not None:
+                self.loop.hand_over_file_guard(self._patches)
+            self._close_gate()
+            self._has_ended = True
+            self._schedule = None
+            session.internals.release_model()
 
     def on_signal(self) -> None:
         if self._gate is not None:
@@ -202,6 +217,7 @@ class AttachContext(DeferredSession):
         elif self._gate.loop is not None:
             return
         elif session.status.splits_work:
+            self._gate.history.on_training_end = self._release_model
             self._gate.start(session, optimizer, None if session.finished else make_loop)
         else:
             self._close_gate()  # Training runs without any patches until the run has finished.
@@ -273,7 +289,8 @@ class AttachContext(DeferredSession):
         if servers is not None and not servers.status.splits_work:
             self._batches.on_join(servers)
             self._schedule = ScheduleCutOffCheck()
-        self._on_join(session)
+        if self._on_join is not None:
+            self._on_join(session)
         self._start_gate_if_needed(session, optimizer, make_loop)
         splitter = self.loop.splitter if self.loop else None
         if own_checkpoint and splitter is not None and splitter.try_advance_run():

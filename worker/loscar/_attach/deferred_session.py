@@ -37,7 +37,7 @@ class DeferredSession:
         self.global_model_scope = ExitStack()
         self._servers = servers
         self._gate: LoopGate | None = None
-        self._has_trainer_ended = False
+        self._has_ended = False
 
     @property
     def progress(self) -> float | None:
@@ -51,7 +51,7 @@ class DeferredSession:
     @property
     def has_training_ended(self) -> bool:
         """Whether the script has reached the end of the training with which it joined."""
-        return self._has_trainer_ended or (self.loop is not None and self.loop.has_ended)
+        return self._has_ended or (self.loop is not None and self.loop.has_ended)
 
     def _join(self, model: nn.Module, metadata: Mapping[str, Any], **arguments: Any) -> Session:
         """Call `loscar.join`. The user's metadata takes precedence over the detected `metadata`."""
@@ -65,7 +65,7 @@ class DeferredSession:
     ) -> None:
         """Join before a trainer's first pass. `make_loop` is None if its `training_step` cannot be skipped."""
         self.close()
-        self._has_trainer_ended = False
+        self._has_ended = False
         session = self._join(model, metadata)
         if session.status.splits_work and not session.finished:
             self._gate = LoopGate()
@@ -80,7 +80,7 @@ class DeferredSession:
         self.global_model_scope.close()
         if self.session is None or self.session.closed or self.has_training_ended:
             return
-        self._has_trainer_ended = True
+        self._has_ended = True
         (self.loop or self.session).finish()
         self.session.internals.step_counter.keeps_edits = True
 

@@ -39,7 +39,7 @@ class FileGuard(Patches):
         self.thread_id = threading.get_ident()
         self._period = period
         self._backup_dir = backup_dir
-        self._is_behind = is_behind
+        self.is_behind = is_behind
         self._backups: dict[Path, Path] = {}
         self._handles: WeakValueDictionary[Path, IO[Any]] = WeakValueDictionary()
         self._is_restoring = False
@@ -53,14 +53,14 @@ class FileGuard(Patches):
             self.replace(owner, name, partial(self._on_change, removes=True))
 
     def _on_open(self, open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        paths = self._back_up(file) if "w" in mode and ("b" in mode or self._is_behind()) else []
+        paths = self._back_up(file) if "w" in mode and ("b" in mode or self.is_behind()) else []
         handle = open_file(file, mode, *args, **kwargs)
         self._handles |= dict.fromkeys(paths, handle)
         return handle
 
     def _on_change(self, function: Callable[..., Any], *args: Any, removes: bool, **kwargs: Any) -> Any:
         source, target, *_ = *args, *kwargs.values(), None
-        if removes and kwargs.get("dir_fd") is None and self._is_behind():
+        if removes and kwargs.get("dir_fd") is None and self.is_behind():
             self._back_up(source)
         self._back_up(target)
         return function(*args, **kwargs)
@@ -77,7 +77,7 @@ class FileGuard(Patches):
         for path in protected:
             self._backup_dir.mkdir(parents=True, exist_ok=True)
             backup = Path(shutil.copy2(path, tempfile.mkdtemp(prefix="replaced-", dir=self._backup_dir)))
-            if self._is_behind():
+            if self.is_behind():
                 self._backups[path] = backup
             else:
                 _log_backup(path, backup)

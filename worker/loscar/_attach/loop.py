@@ -72,6 +72,7 @@ class ScriptHistory:
         loaded_samples: The samples of that batch, or None if they are unknown.
         is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
         loader_position: The index of a `DataLoader`'s latest batch and its number of batches, or None if unknown.
+        on_training_end: Called when a plain loop has ended, and the script is about to use its model.
     """
 
     setup_stacks: list[list[Line]]
@@ -85,6 +86,7 @@ class ScriptHistory:
     loaded_samples: SampleSelection | None = None
     is_interrupted: bool = False
     loader_position: tuple[int, int] | None = None
+    on_training_end: Callable[[], None] = lambda: None
 
 
 class Loop:
@@ -190,7 +192,9 @@ class Loop:
         )
         if has_dropout and first_step == 0 and self.is_first_step:
             # The first step has drawn as many numbers as this machine's device and micro-batch size need.
-            torch.default_generator.manual_seed((torch.initial_seed() + 1) % (1 << 63))
+            seed = (torch.initial_seed() + 1) % (1 << 63)
+            for generator in self.random_numbers.generators:
+                generator.manual_seed(seed)
         return self._splitter
 
     def refuse(self, reason: str, remedy: str = ASK_REMEDY) -> None:
@@ -284,6 +288,13 @@ class Loop:
         self.is_skipping = self._session.internals.step_counter.is_step_skipped = False
         self._patches.close()
         self._restore_files()
+
+    def hand_over_file_guard(self, owner: Patches) -> None:
+        """Let `owner` protect the files from now on, because the script's last saves follow the end of its loop."""
+        if self._files is not None:
+            owner.callback(self._files.close)
+            self._files.is_behind = bool
+            self._files = None
 
     def close(self) -> None:
         if self._files is not None:
@@ -411,6 +422,7 @@ class ScriptLoop(Loop):
         if is_expected_end or not self._loops.may_step_again():
             with torch.inference_mode(mode=False):
                 self.finish()
+            self._history.on_training_end()
 
     def _on_write(self, write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._on_read(is_save=True)

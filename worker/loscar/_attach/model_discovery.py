@@ -68,11 +68,13 @@ def _search(classes: set[type]) -> list[Any]:
 def single_search(*bases: type) -> Iterator[None]:
     """Within this block, let `live_instances` answer for these classes from one search, which is made on entry."""
     classes = set(chain.from_iterable(map(subclasses_of, bases)))
-    token = _search_result.set((bases, _search(classes)))
+    instances = _search(classes)
+    token = _search_result.set((bases, instances))
     try:
         yield
     finally:
         _search_result.reset(token)
+        instances.clear()  # The I/O thread's tasks have copied the context, and would keep all models alive.
 
 
 def live_instances(cls: type[T]) -> list[T]:

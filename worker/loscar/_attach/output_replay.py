@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 import sys
+import time
 import traceback
 import weakref
 from collections import Counter
@@ -48,6 +49,12 @@ STATE_CHECK_INTERVAL = 16
 """A call's side effects are checked in each of its first few computations, and then in one of this many."""
 
 FIRST_STATE_CHECKS = 4
+
+FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.25, 0.005
+"""After the first seconds of checks, further ones may take this fraction of the time. They visit every submodule."""
+
+MAX_RECORDED_BYTES = 1 << 20
+"""A larger tensor is replayed as zeros, because keeping the logits through the backward pass could exhaust a GPU."""
 
 READS_VALUES = "the script needs the model's true outputs, for example for a metric in NumPy"
 KEEPS_VALUES = "the script keeps the model's outputs beyond their batch"
@@ -132,11 +139,16 @@ def _shapes(leaves: Iterable[Any]) -> list[torch.Size]:
 class _Recording:
     """A tensor or a nested container of tensors, without its autograd graph."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: Any, max_bytes: float = MAX_RECORDED_BYTES) -> None:
         leaves, self._structure = pytree.tree_flatten(value)
         self._requires_grad = [isinstance(leaf, Tensor) and leaf.requires_grad for leaf in leaves]
         self._leaves = [self._detach(leaf) for leaf in leaves]
         self.shapes = _shapes(self._leaves)
+        self._devices: dict[int, torch.device] = {}  # Of the leaves whose values are not kept.
+        for index, leaf in enumerate(self._leaves):
+            if type(leaf) is Tensor and leaf.layout is torch.strided and not leaf.is_nested and leaf.nbytes > max_bytes:
+                self._devices[index] = leaf.device
+                self._leaves[index] = torch.empty(leaf.shape, dtype=leaf.dtype, device="meta")
         self.has_loss = any(
             has_grad and leaf.dim() == 0 for has_grad, leaf in zip(self._requires_grad, leaves, strict=True)
         )
@@ -154,10 +166,11 @@ class _Recording:
         flags = self._requires_grad
         if like is not None and len(like._requires_grad) == len(flags):
             flags = like._requires_grad
-        self._requires_grad = flags
         leaves = []
-        for leaf, requires_grad in zip(self._leaves, flags, strict=True):
-            tensor = leaf.detach().requires_grad_() if requires_grad else leaf
+        for index, (leaf, requires_grad) in enumerate(zip(self._leaves, flags, strict=True)):
+            device = self._devices.get(index)
+            tensor = leaf if device is None else torch.zeros(leaf.shape, dtype=leaf.dtype, device=device)
+            tensor = tensor.detach().requires_grad_() if requires_grad else tensor
             leaves.append(tensor.clone() if isinstance(tensor, Tensor) and tensor.dim() == 0 else tensor)
         return pytree.tree_unflatten(leaves, self._structure)
 
@@ -300,6 +313,7 @@ class OutputReplay:
         self._replayed: dict[int, list[_ReplayedCall]] = {}  # Of the latest two passes, by their number.
         self._repetitions: Counter[Hashable] = Counter()  # Of each operation in the current pass.
         self._pass_number = 0
+        self._check_due_s = time.perf_counter() - FREE_STATE_CHECK_S / MAX_STATE_CHECK_FRACTION
         self._has_new_interceptor = False  # Whether a frozen module was found to call the intercepted ones.
         self._latest_pass = 0  # The last one that has called the model.
         self._last_training_pass = -1  # The outputs of later passes have no meaning, because the run has finished.
@@ -444,9 +458,9 @@ class OutputReplay:
             return self._mark_replayed(previous.rebuild(), compute, args, kwargs)
         self.reasons_to_compute[reason] += self._pass_number not in self._replayed
         self.compute_replayed(self._pass_number, reason)
-        output = _Recording(compute(*args, **kwargs))
-        known.record(output, shapes)
-        return self._mark(output.rebuild(like=previous), is_replayed=False)
+        output = _Recording(compute(*args, **kwargs), max_bytes=math.inf).rebuild(like=previous)
+        known.record(_Recording(output), shapes)
+        return self._mark(output, is_replayed=False)
 
     def _begin_pass(self, *, is_skipped: bool) -> None:
         self.was_called = True
@@ -467,9 +481,13 @@ class OutputReplay:
         if any(isinstance(leaf, _Output) for leaf in pytree.tree_leaves((args, kwargs))):
             args, kwargs = pytree.tree_map_only(_Output, _as_plain, (args, kwargs))
         is_due = known.num_computed < FIRST_STATE_CHECKS or known.num_computed % STATE_CHECK_INTERVAL == 0
+        started_s = time.perf_counter()
+        is_due &= started_s >= self._check_due_s or not known.num_computed
         known.num_computed += 1
         with self.suspend():
             before = ModuleState(module, with_buffers=True) if is_due or known.changed_attribute else None
+            if is_due:
+                self._check_due_s += 2 * (time.perf_counter() - started_s) / MAX_STATE_CHECK_FRACTION
             with _unless_checkpointed(call_site(), self._random_numbers):
                 value = call(*args, **kwargs)
             if before is not None:

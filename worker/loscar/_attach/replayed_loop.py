@@ -102,7 +102,8 @@ class ReplayedLoop(ScriptLoop):
 
     def _sum_weights(self) -> list[float]:
         """Return a checksum of the weights. Their version counters miss changes through `.data`."""
-        return [float(s.sum(dtype=torch.float32).nan_to_num()) for s in self._session.internals.flat_model.storages]
+        sums = [storage.sum(dtype=torch.float32) for storage in self._session.internals.flat_model.storages]
+        return torch.stack([value.to(sums[0].device) for value in sums]).nan_to_num().tolist()
 
     def on_backward(self, run: RunBackward, site: CallSite) -> None:
         replay = self._replay

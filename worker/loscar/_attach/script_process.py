@@ -58,7 +58,7 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
         metrics = WorkerMetrics()
         settings["options"]["on_round"] = metrics.record_round
         serve_metrics = partial(_serve_metrics, metrics, *address)
-    on_join = partial(_on_join, joined_marker, settings.pop("final_model"), serve_metrics)
+    on_join = partial(_on_join, joined_marker, settings.pop("final_model"), settings.pop("gpus", None), serve_metrics)
     settings["options"]["network"] = NetworkOptions(**settings.pop("network"))
     attached = AttachContext(None, on_join=on_join, **settings)
     attached.__enter__()
@@ -136,9 +136,12 @@ def _serve_metrics(metrics: Any, host: str, port: int, session: Session) -> None
 def _on_join(
     joined_marker: Path,
     model_file: dict[str, Any] | None,
+    gpus: str | None,
     serve_metrics: Callable[[Session], None] | None,
     session: Session,
 ) -> None:
+    if gpus not in (None, os.environ.get("CUDA_VISIBLE_DEVICES")):
+        log.warning("the script sets CUDA_VISIBLE_DEVICES, so its copies share a GPU; remove that, or add --workers 1")
     report_dir = joined_marker.parent
     # An orphaned script would train on beside the one that the user starts next.
     terminate_when_unlocked(report_dir / PARENT_LOCK_FILE)

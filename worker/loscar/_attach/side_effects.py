@@ -33,6 +33,7 @@ MAX_SEARCHED_ITEMS = 64
 
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
 
+_PLAIN_TYPES = frozenset({bool, int, float, str, type(None)})
 _OTHER_METHODS = "on_", "validation_", "test_"
 
 
@@ -48,14 +49,19 @@ class OwnRandomNumbers:
     """
 
     def __init__(self, seed: int, device: torch.device) -> None:
-        self._generators = [torch.default_generator, *(torch.cuda.default_generators if device.type == "cuda" else ())]
-        self._states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self._generators]
+        self.generators = [
+            torch.default_generator,
+            *getattr(getattr(torch, device.type, None), "default_generators", ()),
+        ]
+        if device.type == "mps":
+            self.generators.append(torch.mps._get_default_mps_generator())
+        self._states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self.generators]
         self._depth = 0
 
     def _swap_if_outermost(self) -> None:
         if not self._depth:
-            states, self._states = self._states, [generator.get_state() for generator in self._generators]
-            for generator, state in zip(self._generators, states, strict=True):
+            states, self._states = self._states, [generator.get_state() for generator in self.generators]
+            for generator, state in zip(self.generators, states, strict=True):
                 generator.set_state(state)
 
     def __enter__(self) -> None:
@@ -95,7 +101,8 @@ def _iter_arrays(value: object, depth: int = 0) -> Iterator[Any]:
         items = getattr(value, "__dict__", {}).values()
     if depth < MAX_SEARCH_DEPTH:
         for item in list(islice(items, MAX_SEARCHED_ITEMS)):
-            yield from _iter_arrays(item, depth + 1)
+            if type(item) not in _PLAIN_TYPES:
+                yield from _iter_arrays(item, depth + 1)
 
 
 def _hook_variables(hook: Any) -> Mapping[str, object]:
@@ -147,7 +154,7 @@ class ModuleState:
                 kept = ((name, value) for name, value in variables if not isinstance(value, int | float))
                 values |= {f"{name} of a forward hook": value for name, value in kept if name not in ignored}
             for name, value in values.items():
-                arrays = list(_iter_arrays(value))
+                arrays = [] if type(value) in _PLAIN_TYPES else list(_iter_arrays(value))
                 versions = [
                     array._version for array in arrays if isinstance(array, Tensor) and not array.is_inference()
                 ]

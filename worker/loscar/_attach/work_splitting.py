@@ -60,6 +60,9 @@ LOOKAHEAD_RUN_FRACTION = 0.05
 A late joiner uses the same time. With a shorter lookahead than the others, it would get its work in bursts.
 """
 
+TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
+"""A host runs ahead of its GPU. To measure it, the worker waits for it during this share of its computed passes."""
+
 POLL_INTERVAL_S = 0.1
 OUTAGE_WARNING_S = 5.0
 
@@ -164,6 +167,7 @@ class WorkSplitter:
         self._skip_timer = _PassTimer()
         self._running_timer: _PassTimer | None = None
         self._pass_started_s = 0.0
+        self._is_synchronous = all(storage.is_cpu for storage in session.internals.flat_model.storages)
         self._min_lookahead_s = MIN_LOOKAHEAD_S
         self._num_passes = 0
         self._num_computed = 0
@@ -264,6 +268,8 @@ class WorkSplitter:
         Raises:
             LoscarError: If the session fails while it waits for the server.
         """
+        is_timed = self._is_synchronous or self._num_computed % TIMING_PERIOD_PASSES < TIMED_PASSES
+        self._wait_for_device(is_needed=is_timed)
         self._stop_timer()
         if not batch.index and self._is_at_end_of_run:
             self.finish()
@@ -301,6 +307,7 @@ class WorkSplitter:
         self._running_timer = self._compute_timer if is_own else self._skip_timer
         self._pass_started_s = self._busy_s()
         self._stats.work.on_pass(batch.step, self._per_step, is_own=is_own)
+        self._stats.work.is_interval_exact = is_timed
         weight = is_own / self._step_share if self._step_share else stride
         weight = min(weight, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
         self._step_weights[batch.index :] = [weight]
@@ -322,8 +329,12 @@ class WorkSplitter:
         """Leave the current pass out of the speed estimates, because it does not do what its kind usually does."""
         self._running_timer = None
 
+    def _wait_for_device(self, *, is_needed: bool = False) -> None:
+        if not self._is_synchronous and (is_needed or self._stats.work.is_interval_exact):
+            self._session.internals.flat_model.synchronize_devices()
+
     def _stop_timer(self) -> None:
-        if self._running_timer is not None:
+        if self._running_timer is not None and self._stats.work.is_interval_exact:
             self._running_timer.add(self._busy_s() - self._pass_started_s)
             self._running_timer = None
 
@@ -425,6 +436,7 @@ class WorkSplitter:
     def on_update(self, *, applies: bool) -> None:
         """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
         self._has_trained |= applies
+        self._wait_for_device()
         self._stats.work.on_update(applies=applies)
         self._scaled_statistics.close()
         self._stats.pass_weights = tuple(self._step_weights)

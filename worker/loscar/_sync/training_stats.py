@@ -22,11 +22,12 @@ from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
 from loscar_core.worker.run_steps import to_run_steps
 
 MAX_PENDING_LOSSES = 64
-LOSSES_PER_DEVICE_COPY = 4
 
 
 class LossMeter:
     """Averages the recent training losses without making either thread wait for a GPU.
+
+    Only `add` computes on the device, because PyTorch's MPS backend is not thread-safe.
 
     Attributes:
         mean: Mean of the losses between the last two calls of `update_mean` that had any, or None before the first.
@@ -36,19 +37,18 @@ class LossMeter:
     def __init__(self) -> None:
         self.mean: float | None = None
         self.steps_without_loss = 0
-        self._pending: deque[Tensor | float] = deque(maxlen=MAX_PENDING_LOSSES)
-        self._host_copy: HostCopy | None = None
+        self._pending: deque[HostCopy | float] = deque(maxlen=MAX_PENDING_LOSSES)
         self._unreported: deque[float] = deque(maxlen=MAX_PENDING_LOSSES)
         self._recent: deque[float] = deque(maxlen=LOSS_WINDOW_STEPS)
         self._lock = threading.Lock()
 
     def add(self, loss: Tensor | float) -> None:
-        """Queue the loss of one step. A tensor is copied on its device, because CUDA graphs reuse its memory."""
+        """Queue the loss of one step, and start its copy to the host."""
         self.steps_without_loss = 0
-        self._pending.append(loss.detach().float().mean() if isinstance(loss, Tensor) else float(loss))
-        if isinstance(loss, Tensor) and not loss.is_cpu and len(self._pending) >= LOSSES_PER_DEVICE_COPY:
-            with self._lock:  # A copy that began only with the next contribution would be too late for it.
-                self._collect()
+        copy = copy_to_host(loss.detach().float().mean().reshape(1)) if isinstance(loss, Tensor) else float(loss)
+        with self._lock:
+            self._pending.append(copy)
+            self._collect()
 
     def update_mean(self) -> None:
         with self._lock:
@@ -66,28 +66,11 @@ class LossMeter:
             return sum(self._recent) / len(self._recent)
 
     def _collect(self) -> None:
-        """Start copying the queued losses to the host, and record those that have arrived."""
-        self._record_copy_if_ready()
-        if self._host_copy is not None or not self._pending:
-            return
-        # Take a fixed number, because the training thread may keep appending.
-        losses = [self._pending.popleft() for _ in range(len(self._pending))]
-        if not any(isinstance(loss, Tensor) for loss in losses):
-            self._record([float(loss) for loss in losses])
-            return
-        device = losses[-1].device if isinstance(losses[-1], Tensor) else torch.device("cpu")
-        tensors = [torch.as_tensor(loss, dtype=torch.float32, device=device) for loss in losses]
-        self._host_copy = copy_to_host(torch.stack(tensors))
-        self._record_copy_if_ready()
-
-    def _record_copy_if_ready(self) -> None:
-        if self._host_copy is not None and self._host_copy.is_ready:
-            self._record(self._host_copy.values().tolist())
-            self._host_copy = None
-
-    def _record(self, losses: list[float]) -> None:
-        self._unreported += losses
-        self._recent += losses
+        """Record the losses that have arrived on the host."""
+        while self._pending and getattr(self._pending[0], "is_ready", True):
+            loss = self._pending.popleft()
+            self._recent.append(float(loss.values()[0]) if isinstance(loss, HostCopy) else loss)
+            self._unreported.append(self._recent[-1])
 
 
 def describe_device(device: torch.device) -> str:

@@ -24,14 +24,15 @@ class _Durations:
 
     def __init__(self) -> None:
         self.count = 0
+        self.num_timed = 0
         self._sample: list[float] = []
         self._random = Random(0)  # The script's own generator must stay equal on all machines.
 
     def add(self, duration_s: float) -> None:
-        self.count += 1
-        if self.count <= MAX_SAMPLED_DURATIONS:
+        self.num_timed += 1
+        if self.num_timed <= MAX_SAMPLED_DURATIONS:
             self._sample.append(duration_s)
-        elif (index := self._random.randrange(self.count)) < MAX_SAMPLED_DURATIONS:
+        elif (index := self._random.randrange(self.num_timed)) < MAX_SAMPLED_DURATIONS:
             self._sample[index] = duration_s
 
     @property
@@ -53,12 +54,14 @@ class WorkMeter:
         total_steps: An estimate of the script's number of steps, or 0.
         validation: The script's latest validation loss.
         position: The script's steps that have begun, if the run splits its work.
+        is_interval_exact: Whether the device has no queued work at either end of the current interval.
     """
 
     def __init__(self, busy_clock: Callable[[], float]) -> None:
         self.total_steps = 0
         self.validation: Validation | None = None
         self.position: int | None = None
+        self.is_interval_exact = True
         self._clock = busy_clock
         script = Path(sys.argv[0] if sys.argv else "").name
         self._script = script if script.endswith(".py") and script != "__main__.py" else ""
@@ -98,7 +101,9 @@ class WorkMeter:
         if self._interval is not None:
             started_s, ended_kind, ended_amount = self._interval
             duration_s = max(0.0, now_s - started_s)
-            ended_kind.add(duration_s)
+            ended_kind.count += 1
+            if self.is_interval_exact:
+                ended_kind.add(duration_s)
             self._busy_s += duration_s
             self._timed_amount += ended_amount
         self._interval = now_s, kind, amount
@@ -108,7 +113,7 @@ class WorkMeter:
             return None
         passes, updates = self._passes, self._updates
         alone_s = 0.0
-        if passes[True].count >= MIN_TIMED_BATCHES:
+        if passes[True].num_timed >= MIN_TIMED_BATCHES:
             # A loop that skips a whole step may not even call its optimizer.
             num_omitted = max(0, self._num_timed_steps - updates[True].count)
             total_s = self._busy_s + passes[False].count * (passes[True].usual_s - passes[False].usual_s)

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -24,9 +24,12 @@ from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec
 from loscar._torch.frozen_fingerprints import FrozenTensorCheck, fingerprint_tensors
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import (
+    CPU_DEVICE,
     GPU_DEVICE_TYPES,
+    MAX_DEVICE_CHUNK_SIZE,
     PreparedSelection,
     Segment,
+    StorageIndex,
     copy_to_device,
     index_for_chunk,
     iter_index_chunks,
@@ -98,6 +101,20 @@ class StorageMap:
         """Return the memory of parameter number `index`."""
         storage, start = self.storage_offsets[index]
         return _independent_view(self.storages[storage], start, torch.Size(shape), self.strides[index])
+
+
+class _Chunk(NamedTuple):
+    """The slice `part` of a selection's segment, and where its values are."""
+
+    storage: int
+    indices: StorageIndex
+    segment_number: int
+    part: slice
+
+
+def _move_together(vectors: list[Tensor], device: torch.device) -> Sequence[Tensor]:
+    """Move several vectors to `device` with one copy. A single vector stays where it is."""
+    return vectors if len(vectors) == 1 else torch.cat(vectors).to(device).split_with_sizes(list(map(len, vectors)))
 
 
 class FlatModel:
@@ -204,6 +221,18 @@ class FlatModel:
             for view in (self, *self._views):
                 view._storage_map = storage_map
 
+    def release(self) -> None:
+        """Refer to an empty module from now on, so that the owner can free the model. Only the layout stays valid."""
+        self.parameters.clear()
+        self.shadow_weights.release()
+        self.frozen_check.disable()
+        for view in (self, *self._views):
+            view.module = nn.Module()
+            view.buffers = BufferSync()
+            view.change_detector = ModelChangeDetector(view.module, {})
+            view._frozen = []
+            view._storage_map = _move_to_storages([])
+
     def range_view(self, start: int, layout: Layout) -> FlatModel:
         """Return a view of the coordinates from `start` on that `layout` describes, renumbered from 0.
 
@@ -303,14 +332,32 @@ class FlatModel:
     ) -> Iterator[None]:
         """Copy the selected values into `out`. Yield between two chunks if `should_pause`, so the caller can train."""
         self.reattach_parameters()
+        for count, chunks in enumerate(self._group_chunks(selection, self._sizes.gather_block_size, in_place=True)):
+            if count and should_pause():
+                yield
+                self.reattach_parameters()
+            for chunk, values in zip(chunks, self._read(chunks), strict=True):
+                positions = selection.segments[chunk.segment_number].positions
+                out.add(values, chunk.part if positions is None else index_for_chunk(positions, chunk.part))
+
+    def _group_chunks(self, selection: PreparedSelection, size: int, *, in_place: bool) -> Iterator[list[_Chunk]]:
+        """Yield the selection's chunks one by one, or several at once where each copy would wait for the device."""
+        is_batched = {storage.device.type for storage in self.storages}.isdisjoint(FLAT_STORAGE_DEVICE_TYPES)
+        group, group_size = [], 0
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
-            for chunk in iter_index_chunks(storage, segment, self._sizes.gather_block_size, in_place=True):
-                if (number or chunk.start) and should_pause():
-                    yield
-                    self.reattach_parameters()
-                values = read_at(storage, index_for_chunk(segment.indices, chunk, storage.device)).float()
-                out.add(values, chunk if segment.positions is None else index_for_chunk(segment.positions, chunk))
+            for part in iter_index_chunks(storage, segment, size, in_place=in_place):
+                index = index_for_chunk(segment.indices, part, storage.device)
+                group.append(_Chunk(segment.storage, index, number, part))
+                group_size += part.stop - part.start
+                if not is_batched or group_size >= MAX_DEVICE_CHUNK_SIZE:
+                    yield group
+                    group, group_size = [], 0
+        if group:
+            yield group
+
+    def _read(self, chunks: list[_Chunk]) -> Sequence[Tensor]:
+        return _move_together([read_at(self.storages[c.storage], c.indices).float() for c in chunks], CPU_DEVICE)
 
     @staticmethod
     def split_by_segment(selection: PreparedSelection, values: Floats) -> list[Tensor]:
@@ -329,14 +376,13 @@ class FlatModel:
         """Yield the model's values at the selected coordinates, in chunks of bounded size.
 
         Yields:
-            The float32 values on their device, the number of their segment in `selection`, and their slice
+            The float32 values on any device, the number of their segment in `selection`, and their slice
                 of that segment.
         """
         self.reattach_parameters()
-        for number, segment in enumerate(selection.segments):
-            storage = self.storages[segment.storage]
-            for chunk in iter_index_chunks(storage, segment, self._sizes.merge_block_size):
-                yield read_at(storage, index_for_chunk(segment.indices, chunk, storage.device)).float(), number, chunk
+        for chunks in self._group_chunks(selection, self._sizes.merge_block_size, in_place=False):
+            for chunk, values in zip(chunks, self._read(chunks), strict=True):
+                yield values, chunk.segment_number, chunk.part
 
     def update_values(self, selection: PreparedSelection, update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
         """Run `update_incrementally` without pausing."""
@@ -364,22 +410,24 @@ class FlatModel:
         """
         self.reattach_parameters()
         self.shadow_weights.find_shadow_weights(self.storages)
-        for number, segment in enumerate(selection.segments):
-            storage = self.storages[segment.storage]
-            for chunk in iter_index_chunks(storage, segment, self._sizes.merge_block_size, in_place=in_place):
-                if (number or chunk.start) and should_pause():
-                    yield
-                    self.reattach_parameters()
-                    self.shadow_weights.find_shadow_weights(self.storages)
-                index = index_for_chunk(segment.indices, chunk, storage.device)
-                with torch.no_grad():
-                    before = read_at(storage, index).float()
-                    shadows = list(self.shadow_weights.for_storage(segment.storage))
-                    # `update_fn` may work in place, but the shadows need the difference to the old values.
-                    after = update_fn(before.clone() if shadows else before, number, chunk)
-                    for shadow in shadows:
-                        write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
-                    write_at(storage, index, after)
+        for count, chunks in enumerate(self._group_chunks(selection, self._sizes.merge_block_size, in_place=in_place)):
+            if count and should_pause():
+                yield
+                self.reattach_parameters()
+                self.shadow_weights.find_shadow_weights(self.storages)
+            self._update_chunks(chunks, update_fn)
+
+    @torch.no_grad()
+    def _update_chunks(self, chunks: list[_Chunk], update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
+        # `update_fn` may work in place, but the shadows need the difference to the old values.
+        old = map(torch.clone, self._read(chunks)) if self.shadow_weights.tensors else self._read(chunks)
+        new = [update_fn(values, chunk.segment_number, chunk.part) for chunk, values in zip(chunks, old, strict=True)]
+        for chunk, after in zip(chunks, _move_together(new, self.storages[0].device), strict=True):
+            storage, index = self.storages[chunk.storage], chunk.indices
+            for shadow in self.shadow_weights.for_storage(chunk.storage):
+                before = read_at(storage, index).float()
+                write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
+            write_at(storage, index, after)
 
     def add_to_parameter(self, index: int, stride: int, change: Tensor) -> None:
         """Add `change` to every `stride`-th value of parameter number `index`, and of optimizers' copies of it."""
@@ -392,7 +440,7 @@ class FlatModel:
 
     def synchronize_devices(self) -> None:
         """Wait until the model's devices have finished all queued work, including copies."""
-        for storage in self.storages:
+        for storage in {storage.device: storage for storage in self.storages}.values():
             storage[:1].cpu()
 
     def read_parameters(self) -> Floats:

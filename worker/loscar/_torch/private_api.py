@@ -36,6 +36,7 @@ PRIVATE_NAMES = {
     "torch._compile:_disable_dynamo": "hooks that torch.compile must not trace",
     "torch.autograd:Variable._execution_engine": "optimizers that step inside the backward pass",
     "torch.autograd:_engine_run_backward": "the loss of a loop that reports none (patched)",
+    "torch.mps:_get_default_mps_generator": "random numbers on Apple GPUs",
     "torch.nn.modules.batchnorm:_NormBase": "the statistics of normalization layers",
     "torch.nn:Module._call_impl": "intercepted forward passes",
     "torch.nn:Module._compiled_call_impl": "intercepted forward passes (patched)",
