@@ -7,9 +7,7 @@ its checkpoints and its final model, it writes `timing.json`.
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import time
 from pathlib import Path
 from typing import Any
 
@@ -17,23 +15,29 @@ from peft import LoraConfig, get_peft_model
 from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainerCallback, TrainingArguments, set_seed
 
+from benchmarks.speedup._stopwatch import Stopwatch
+
 CONTEXT = 64
 MICRO_BATCHES_PER_STEP = 4
 NUM_CHECKPOINTS = 4
 
 
-class Stopwatch(TrainerCallback):
-    """Records the monotonic time and the training thread's CPU time at the start of training and after each step."""
+stopwatch = Stopwatch()
 
-    def __init__(self) -> None:
-        self.times_s: list[float] = []
-        self.cpu_times_s: list[float] = []
 
+class TimedSteps(TrainerCallback):
     def on_step_end(self, *_: Any, **__: Any) -> None:
-        self.times_s.append(time.monotonic())
-        self.cpu_times_s.append(time.thread_time())
+        stopwatch.on_step()
 
     on_train_begin = on_step_end
+
+
+class TimedTrainer(Trainer):
+    def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
+        stopwatch.begin_pass()
+        loss = super().training_step(*args, **kwargs)
+        stopwatch.end_pass()
+        return loss
 
 
 def read_blocks(model_name: str, path: Path) -> Tensor:
@@ -56,8 +60,6 @@ def main() -> None:
 
     set_seed(args.seed)
     model = AutoModelForCausalLM.from_pretrained(args.model, dtype="float32")
-    forward_passes: list[None] = []
-    model.get_output_embeddings().register_forward_hook(lambda *_: forward_passes.append(None))
     if args.lora:
         model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM"))
     samples = [{"input_ids": block, "labels": block} for block in read_blocks(args.model, args.text)]
@@ -74,12 +76,10 @@ def main() -> None:
         ddp_find_unused_parameters=False,
         disable_tqdm=True,
     )
-    stopwatch = Stopwatch()
-    trainer = Trainer(model, arguments, train_dataset=samples, callbacks=[stopwatch])
+    trainer = TimedTrainer(model, arguments, train_dataset=samples, callbacks=[TimedSteps()])
     trainer.train()
     trainer.save_model("final")
-    timing = {"times_s": stopwatch.times_s, "cpu_times_s": stopwatch.cpu_times_s, "micro_batches": len(forward_passes)}
-    Path("timing.json").write_text(json.dumps(timing), encoding="utf-8")
+    stopwatch.write()
 
 
 if __name__ == "__main__":

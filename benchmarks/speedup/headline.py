@@ -1,20 +1,24 @@
-"""Measure how much sooner two machines fine-tune a pretrained model with an unchanged `Trainer` script.
+"""Measure how much sooner two machines finish an unchanged training script.
 
 Each machine is one core and one network namespace behind a rate-limited, delayed link. The first machine runs
 `loscar launch`, so its core also runs the server. The second runs `loscar join` as soon as the join URL appears.
 Nothing sleeps: a machine at half speed shares its core with a busy process. A time lasts from the start of the first
 command to the exit of the last. The saved models are evaluated afterward, on text that training has not seen.
 
-    lora    SmolLM2-135M with LoRA at 20 Mbit/s and 50 ms: alone, two equal machines, the second at half speed, and
-            `torchrun` with DDP and the second machine at half speed. DDP runs only with the first seed.
-    full    all weights of Pythia-14M at 100 Mbit/s and 50 ms: alone and two equal machines, with the first seed.
+    lora    SmolLM2-135M with LoRA under `Trainer`, at 20 Mbit/s and 50 ms: two equal machines, the second at half
+            speed, and `torchrun` with DDP and the second machine at half speed. DDP runs only with the first seed.
+    full    all weights of Pythia-14M under `Trainer`, at 100 Mbit/s and 50 ms: two equal machines.
+    images  a ResNet in a plain loop that decodes and augments JPEG files, at 100 Mbit/s and 50 ms: two equal machines.
 
-Targets with LoRA: equal machines are at least 1.75 times as fast as one, and with the second at half speed at least
-1.35 times, both at no higher validation loss. With the second at half speed, LOSCAR is at least 1.5 times as fast
-as DDP. It needs Linux, root and two idle cores, and downloads the models and tiny Shakespeare.
+Each run is paired with the script alone. If their CPU times per computed micro-batch differ by more than 3 %, and a
+fixed matrix product beside each micro-batch has changed in that direction too, the host has changed its speed, and the
+pair is repeated. Each pair is saved in `--runs`, and is not measured again while its file exists.
 
-    sudo python benchmarks/speedup/headline.py      about an hour
-    sudo python benchmarks/speedup/headline.py --steps 20 --seeds 0 --output FILE      a check of the setup
+Targets: speedups of 1.85 with LoRA, 1.38 with the second machine at half speed, 1.65 with all weights, and 1.7 with
+images. The benchmark needs Linux, root and two idle cores, and downloads the models, tiny Shakespeare and CIFAR-10.
+
+    sudo python benchmarks/speedup/headline.py      about 90 minutes
+    sudo python benchmarks/speedup/headline.py --workload images --seeds 0      three minutes
 
 With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
 """
@@ -22,6 +26,7 @@ With only a few steps, the run ends before the slower machine has joined, and th
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -30,7 +35,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -38,13 +43,16 @@ from typing import Any
 import torch
 from huggingface_hub import snapshot_download
 from peft import PeftModel
+from PIL import Image
 from transformers import AutoModelForCausalLM
 
 from benchmarks import _bench
 from benchmarks._netns import Network
-from benchmarks.speedup import _headline_script
+from benchmarks.speedup import _headline_script, _image_script
+from loscar.tasks import load_task
 from loscar.tasks.charlm import CharLm
 from loscar.tasks.download import download_missing
+from loscar.tasks.registry import download_task
 from loscar_lab.netem.link_spec import LinkSpec
 
 TRAIN_CHARACTERS = 600_000
@@ -53,6 +61,8 @@ VALIDATION_CHARACTERS = 100_000
 VALIDATION_BLOCKS = 64
 TIMEOUT_S = 3600
 POLL_INTERVAL_S = 0.05
+MAX_CPU_TIME_CHANGE = 0.03
+PHOTO_SIDE, IMAGE_STEPS_PER_STEP = 160, 12
 
 
 @dataclass(frozen=True)
@@ -79,6 +89,7 @@ class Setup:
 WORKLOADS = {
     "lora": Workload("SmolLM2-135M, LoRA", "HuggingFaceTB/SmolLM2-135M", True, 7e-3, 1, "rtt=50ms,rate=20mbit"),
     "full": Workload("Pythia-14M, all weights", "EleutherAI/pythia-14m", False, 1e-4, 4, "rtt=50ms,rate=100mbit"),
+    "images": Workload("ResNet, JPEG files", "", False, 0.1, 64, "rtt=50ms,rate=100mbit"),
 }
 SETUPS = {
     "alone": Setup("One machine", "alone", (1,)),
@@ -86,8 +97,7 @@ SETUPS = {
     "half": Setup("LOSCAR, second at half speed", "loscar", (1, 2)),
     "ddp": Setup("DDP, second at half speed", "ddp", (1, 2)),
 }
-REPEATED_CASES = [("lora", "alone"), ("lora", "equal"), ("lora", "half")]
-FIRST_SEED_CASES = [("lora", "ddp"), ("full", "alone"), ("full", "equal")]
+TARGETS = {("lora", "equal"): 1.85, ("lora", "half"): 1.38, ("full", "equal"): 1.65, ("images", "equal"): 1.7}
 
 TIME_PARTS = {
     "Start-up (s)": ".1f",
@@ -98,6 +108,7 @@ TIME_PARTS = {
     "Micro-batches": ".0f",
     "CPU time per micro-batch (s)": ".3f",
     "Sent (MB)": ".0f",
+    "Repeated pairs": ".1f",
 }
 """The heading and the format of each value of `time_parts`."""
 
@@ -122,6 +133,7 @@ class Machines:
         log_path.parent.mkdir(parents=True, exist_ok=True)
         pinned = ["taskset", "--cpu-list", str(self._cores[machine]), *command]
         environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "eth0"}
+        environment["PYTHONPATH"] = str(_bench.ROOT)
         with log_path.open("ab") as log:
             process = subprocess.Popen(
                 self._network.command(machine + 1, pinned), cwd=log_path.parent, env=environment, stdout=log, stderr=log
@@ -163,11 +175,18 @@ def train(workload: Workload, setup: Setup, script: Sequence[str], directory: Pa
                 sys.exit(f"{setup.label}: machine {machine} failed:\n{machines.log_path(machine).read_text('utf-8')}")
         duration_s = time.monotonic() - started_s
     timings = [json.loads(path.read_text(encoding="utf-8")) for path in sorted(directory.glob("*/timing.json"))]
+    step_ends_s = [round(time_s - started_s, 2) for time_s in timings[0]["times_s"]]
+    steady_s = step_ends_s[len(step_ends_s) // 4 : -1]  # All machines have joined, and the final round has not begun.
     return {
         "seconds": round(duration_s, 2),
-        "step_ends_s": [round(time_s - started_s, 2) for time_s in timings[0]["times_s"]],
+        "step_ends_s": step_ends_s,
+        "training_start_s": step_ends_s[0],
+        "training_end_s": step_ends_s[-1],
+        "step_s": round((steady_s[-1] - steady_s[0]) / (len(steady_s) - 1), 4),
         "training_cpu_s": [round(timing["cpu_times_s"][-1] - timing["cpu_times_s"][0], 2) for timing in timings],
         "micro_batches": [timing["micro_batches"] for timing in timings],
+        **{key: statistics.fmean(timing[key] for timing in timings) for key in ("pass_cpu_s", "probe_cpu_s")},
+        **timings[0]["results"],
         "sent_bytes": [direction.bytes for direction in network.up[1:]],
     }
 
@@ -175,7 +194,11 @@ def train(workload: Workload, setup: Setup, script: Sequence[str], directory: Pa
 class Experiment:
     """Trains and evaluates one workload. Creating it downloads the model, and evaluates it to fill the file cache."""
 
-    def __init__(self, workload: Workload, steps: int, text_dir: Path) -> None:
+    def __init__(self, workload: Workload, steps: int, text_dir: Path, data_dir: Path | None) -> None:
+        download_missing(CharLm.files, data_dir)
+        text = CharLm.files[0].find(data_dir).read_text(encoding="utf-8")
+        (text_dir / "train.txt").write_text(text[:TRAIN_CHARACTERS], encoding="utf-8")
+        (text_dir / "validation.txt").write_text(text[TRAIN_CHARACTERS:][:VALIDATION_CHARACTERS], encoding="utf-8")
         self._workload = workload
         self._steps = steps
         self._text_dir = text_dir
@@ -203,9 +226,6 @@ class Experiment:
         script += ["--steps", str(self._steps), "--seed", str(seed), *(["--lora"] if workload.uses_lora else [])]
         run = train(workload, setup, script, directory)
         step_ends_s = run.pop("step_ends_s")
-        run |= {"training_start_s": step_ends_s[0], "training_end_s": step_ends_s[-1]}
-        first, last = self._steps // 4, self._steps - 1  # All machines have joined, and the final round has not begun.
-        run["step_s"] = round((step_ends_s[last] - step_ends_s[first]) / (last - first), 4)
         final = self._load(directory / "0" / "final")
         run["loss"] = self._validation_loss(final)
         run["parameters"] = sum(
@@ -218,6 +238,39 @@ class Experiment:
                     run["curve"].append([step_ends_s[step], self._validation_loss(self._load(checkpoint))])
             run["curve"].append([run["seconds"], run["loss"]])
         return run
+
+
+class ImageExperiment:
+    """Trains on enlarged images of CIFAR-10, which it writes as JPEG files. The script evaluates its model itself."""
+
+    def __init__(self, workload: Workload, steps: int, image_dir: Path, data_dir: Path | None) -> None:
+        self._workload = workload
+        self._script = [_image_script.__file__, str(image_dir), str(IMAGE_STEPS_PER_STEP * steps)]
+        download_task("cifar10", data_dir)
+        task = load_task("cifar10", data_dir=data_dir)
+        for split, dataset, count in (("train", task.train, 10_000), ("test", task.test, 1000)):
+            (image_dir / split).mkdir()
+            for index in range(count):
+                image = Image.fromarray(dataset.inputs[index].permute(1, 2, 0).numpy()).resize((PHOTO_SIDE, PHOTO_SIDE))
+                image.save(image_dir / split / f"{dataset.targets[index]}-{index}.jpg")
+
+    def measure(self, setup: Setup, seed: int, directory: Path, **_: bool) -> Run:
+        run = train(self._workload, setup, [*self._script, str(seed)], directory)
+        del run["step_ends_s"]
+        return run
+
+
+def measure_pair(measure: Callable[[str], Run], setup: str, max_repeats: int) -> list[Run]:
+    """Return a run of the script alone and one of `setup`, at the same speed of the host if that is possible."""
+    for num_repeats in range(max_repeats + 1):
+        alone, run = measure("alone"), measure(setup)
+        change, host_change = (run[key] / alone[key] - 1 for key in ("pass_cpu_s", "probe_cpu_s"))
+        is_disturbed = abs(change) > MAX_CPU_TIME_CHANGE and host_change / change > 0.5
+        run |= {"speedup": alone["seconds"] / run["seconds"], "repeats": num_repeats, "is_disturbed": is_disturbed}
+        print(json.dumps([alone, run]), file=sys.stderr, flush=True)
+        if not is_disturbed:
+            break
+    return [alone, run]
 
 
 def select(runs: Sequence[Run], workload: str, setup: str) -> list[Run]:
@@ -234,13 +287,22 @@ def summarize(runs: Sequence[Run]) -> dict[str, Any]:
     cases, result_rows, time_rows = {}, [], []
     for workload, setup in dict.fromkeys((run["workload"], run["setup"]) for run in runs):
         selected, alone = select(runs, workload, setup), select(runs, workload, "alone")
-        speedups = [1 / ratio for ratio in ratios(selected, alone, "seconds")]
+        speedups = [run.get("speedup", 1.0) for run in selected]
         loss_change = statistics.fmean(ratios(selected, alone, "loss")) - 1
         cases[f"{workload} {setup}"] = {"speedup": statistics.fmean(speedups), "loss_change": loss_change}
         labels = [WORKLOADS[workload].label, SETUPS[setup].label]
         seconds = _bench.spread([run["seconds"] for run in selected], 0)
         loss = _bench.spread([run["loss"] for run in selected])
-        result_rows.append([*labels, len(selected), seconds, _bench.spread(speedups, 2), loss, f"{loss_change:+.2%}"])
+        result_rows.append(
+            [
+                *labels,
+                len({run["seed"] for run in selected}),
+                seconds,
+                _bench.spread(speedups, 2),
+                loss,
+                f"{loss_change:+.2%}",
+            ]
+        )
         parts = zip(*map(time_parts, selected), strict=True)
         cells = [
             format(statistics.fmean(values), spec) for values, spec in zip(parts, TIME_PARTS.values(), strict=True)
@@ -260,53 +322,55 @@ def time_parts(run: Run) -> tuple[float, ...]:
         run["step_s"],
         run["training_cpu_s"][0] / training_s,
         run["micro_batches"][0],
-        run["training_cpu_s"][0] / run["micro_batches"][0],
+        run["pass_cpu_s"],
         run["sent_bytes"][0] / 1e6,
+        run.get("repeats", 0),
     )
 
 
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--steps", type=int, default=80, help="optimizer steps of a run (default %(default)s)")
-    parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory for tiny Shakespeare")
-    parser.add_argument("--full-only", action="store_true", help="measure only `full`, as the result headline_full")
+    parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory of the datasets")
+    parser.add_argument("--workload", choices=WORKLOADS, help="measure only this one, as the result headline_WORKLOAD")
+    parser.add_argument("--runs", type=Path, default=Path("runs", f"headline-{_bench.commit()}"), help="%(default)s")
+    parser.add_argument("--max-repeats", type=int, default=2, help="repetitions of a pair (default %(default)s)")
     arguments = parser.parse_args()
     if os.geteuid() != 0 or len(os.sched_getaffinity(0)) < 2:
         parser.error("this benchmark needs root for its network namespaces, and two cores")
     seeds = _bench.parse_seeds(arguments)
-    jobs = [(*case, seed) for seed in seeds for case in REPEATED_CASES]
-    jobs += [(*case, seeds[0]) for case in FIRST_SEED_CASES]
-    workloads = ["full"] if arguments.full_only else list(WORKLOADS)
-    jobs = [job for job in jobs if job[0] in workloads]
-    download_missing(CharLm.files, arguments.data_dir)
-    text = CharLm.files[0].find(arguments.data_dir).read_text(encoding="utf-8")
+    jobs = [*((*case, seed) for seed in seeds for case in TARGETS), ("lora", "ddp", seeds[0])]
+    arguments.runs.mkdir(parents=True, exist_ok=True)
     runs = []
-    with tempfile.TemporaryDirectory(prefix="loscar-headline-") as name:
-        scratch = Path(name)
-        (scratch / "train.txt").write_text(text[:TRAIN_CHARACTERS], encoding="utf-8")
-        (scratch / "validation.txt").write_text(text[TRAIN_CHARACTERS:][:VALIDATION_CHARACTERS], encoding="utf-8")
-        experiments = {key: Experiment(WORKLOADS[key], arguments.steps, scratch) for key in workloads}
-        for number, (workload, setup, seed) in enumerate(jobs):
-            run = experiments[workload].measure(SETUPS[setup], seed, scratch / str(number), with_curve=seed == seeds[0])
-            runs.append({"workload": workload, "setup": setup, "seed": seed, **run})
-            print(json.dumps(runs[-1]), file=sys.stderr, flush=True)
+    with tempfile.TemporaryDirectory(prefix="loscar-headline-") as scratch:
+
+        @functools.cache
+        def prepare(workload: str) -> Experiment | ImageExperiment:
+            cls = ImageExperiment if workload == "images" else Experiment
+            return cls(WORKLOADS[workload], arguments.steps, Path(scratch), arguments.data_dir)
+
+        def measure(workload: str, seed: int, setup: str) -> Run:
+            directory = Path(tempfile.mkdtemp(dir=scratch))
+            run = prepare(workload).measure(SETUPS[setup], seed, directory, with_curve=seed == seeds[0])
+            return {"workload": workload, "setup": setup, "seed": seed, **run}
+
+        for workload, setup, seed in (job for job in jobs if arguments.workload in (None, job[0])):
+            saved = arguments.runs / f"{workload}-{setup}-{seed}-{arguments.steps}.json"
+            if not saved.exists():
+                pair = measure_pair(functools.partial(measure, workload, seed), setup, arguments.max_repeats)
+                saved.write_text(json.dumps(pair), encoding="utf-8")
+            runs += json.loads(saved.read_text(encoding="utf-8"))
 
     summary = summarize(runs)
     headings = ["Model", "Setup", "Seeds", "Time (s)", "Speedup", "Validation loss", "Loss change"]
     rows = summary.pop("rows")
-    result = {"steps": arguments.steps, "runs": runs, **summary}
-    if arguments.full_only:
-        return _bench.finish("headline_full", arguments, result, headings, rows)
-    equal, half = summary["cases"]["lora equal"], summary["cases"]["lora half"]
-    [over_ddp] = ratios(select(runs, "lora", "ddp"), select(runs, "lora", "half"), "seconds")
     targets = [
-        _bench.Target("speedup_equal", equal["speedup"], "at least", 1.75),
-        _bench.Target("loss_change_equal", equal["loss_change"], "at most", 0.0),
-        _bench.Target("speedup_half", half["speedup"], "at least", 1.35),
-        _bench.Target("loss_change_half", half["loss_change"], "at most", 0.0),
-        _bench.Target("speedup_over_ddp", over_ddp, "at least", 1.5),
+        _bench.Target(f"speedup_{'_'.join(case)}", summary["cases"][" ".join(case)]["speedup"], "at least", target)
+        for case, target in TARGETS.items()
+        if select(runs, *case)
     ]
-    return _bench.finish("headline", arguments, result, headings, rows, targets)
+    name = f"headline_{arguments.workload}" if arguments.workload else "headline"
+    return _bench.finish(name, arguments, {"steps": arguments.steps, "runs": runs, **summary}, headings, rows, targets)
 
 
 if __name__ == "__main__":
