@@ -103,7 +103,7 @@ def test_launched_script_keeps_its_memory_and_rarely_waits(
     kind: str, loop: str, build: Build, processes: Processes, tmp_path: Path
 ) -> None:
     options = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--min-workers", "2"
-    command = sys.executable, str(DIRECTORY / "launched_script.py"), kind.lower(), loop
+    command = sys.executable, shutil.copy(DIRECTORY / "launched_script.py", tmp_path), kind.lower(), loop
     path = f"{build(kind)}{os.pathsep}{os.environ['PYTHONPATH']}"
     launch = processes.loscar(
         "launch", *options, "--", *command, cwd=tmp_path, PYTHONPATH=path, CUDA_VISIBLE_DEVICES="0,1"

@@ -127,6 +127,20 @@ def test_iterator_that_outlives_the_run_yields_all_its_remaining_batches(run: An
     assert sorted(int(labels[0]) for _, labels in batches) == list(range(40, 60, BATCH_SIZE))
 
 
+def test_overflows_that_delay_joining_do_not_change_the_next_shuffle(run: Any) -> None:
+    model = nn.Linear(4, 1)
+    optimizer, scaler = torch.optim.SGD(model.parameters(), 1e-9), torch.amp.GradScaler("cpu")
+    states = []
+    with run:
+        for step, (inputs, _) in enumerate(DataLoader(Numbers(), BATCH_SIZE)):
+            states.append(torch.get_rng_state())
+            scaler.scale(model(inputs).sum() * (torch.inf if step < 3 else 1)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+    assert torch.equal(states[0], states[-1])
+
+
 class Captioned(Numbers):
     def __getitem__(self, index: int) -> Any:
         return *super().__getitem__(index), "a caption"
@@ -150,9 +164,18 @@ def write_through_view(x: Tensor) -> Tensor:
     return x
 
 
+def overwrite_operand(x: Tensor) -> Tensor:
+    offset = torch.ones(())
+    result = x + offset
+    offset.zero_()
+    return result
+
+
 USES: dict[str, Callable[[Tensor], Any]] = {
     "arithmetic": lambda x: (1 - x.double().flip(0)) / 2 + x.data,
     "write through a view": write_through_view,
+    "overwritten operand": overwrite_operand,
+    "list of elements": lambda x: torch.tensor([x[0, 0], x[1, 1]]),
     "mask": lambda x: len(x[x != 2]),
     "shape": lambda x: x.shape[1],
     "accumulator": lambda x: torch.zeros(()).add_(x[1, 1]),

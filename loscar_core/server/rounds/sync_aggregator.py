@@ -365,7 +365,7 @@ class SyncAggregator(Aggregator):
             return False
         if self.config.split_work:  # No other worker trains its micro-batches, however long ago it has done so.
             record = work.records[member.name]
-            return not record.max_steps or record.sweeps_since_step >= DRAINING_SWEEPS
+            return not record.max_steps or (record.sweeps_since_step >= DRAINING_SWEEPS and not record.update_steps)
         # On a slow link, a worker needs much longer than the window to deliver its last steps.
         is_sending = member.straggler_aggregator is not None or member.stats.last_transfer_s > self.opened_s
         return not is_sending or work.records[member.name].update_steps == 0

@@ -354,7 +354,7 @@ def attach(
     server assigns to it (docs/guides/split-work.md).
 
     After the run has finished, the model keeps the final global values. The loop takes its remaining steps without
-    computing them or loading their batches, so it soon reaches its own evaluation and saving code. If the loop ends
+    computing them, so it soon reaches its own evaluation and saving code. If the loop ends
     first, the block waits for the end of the run on exit, as `with loscar.join(...)` does.
 
     Args:

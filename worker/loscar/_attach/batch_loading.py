@@ -12,9 +12,11 @@ from __future__ import annotations
 import logging
 import random
 import secrets
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -23,7 +25,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._attach.loop import Loop, ScriptHistory
@@ -70,14 +72,16 @@ class _Request(NamedTuple):
 
 @dataclass
 class _Source:
-    """What is known about the epochs over one dataset that begin at one place in the script.
+    """What is known about the epochs of one loader that begin at one place in the script.
 
     Attributes:
+        may_pad: Whether the loader has its own `collate_fn`.
         is_training: Whether a training pass has followed one of the batches.
         template: The latest batch of the usual `size`, or None.
         is_checked: Whether a batch was loaded twice, to see that its indices and its seed determine it.
     """
 
+    may_pad: bool
     is_training: bool = False
     template: object = None
     size: int = 0
@@ -99,12 +103,16 @@ class _Source:
             return
         if size == self.size:
             old, new = ([tensor.shape for tensor in iter_tensors(value)] for value in (self.template, batch))
-            self.has_fixed_shapes &= old == new
+            # Padded sequences may reach their limit in most batches, but not in all.
+            self.has_fixed_shapes &= old == new and not (self.may_pad and any(len(shape) in (2, 3) for shape in new))
             if len(old) != len(new):
                 self.load_all("they differ in their number of tensors")
             # Two machines that skip different batches would draw the same samples from a dataset's own generator.
-            elif not self.is_checked and BatchHasher().digest(reload()) != BatchHasher().digest(batch):
-                self.load_all("the dataset has a state or a generator of its own, like a stream")
+            elif not self.is_checked:
+                hasher = BatchHasher()
+                hasher.digest(self.template)  # It compares only the labels, unless they are constant.
+                if copy(hasher).digest(reload()) != hasher.digest(batch):
+                    self.load_all("the dataset has a state or a generator of its own, like a stream")
             self.is_checked = True
         self.template, self.size = alias_batch(batch), size
 
@@ -128,7 +136,6 @@ class _Epoch:
     reload: Callable[..., Any]
     first_pass: int
     requests: deque[_Request]
-    num_drawn: int
     length: int | None = None
 
 
@@ -163,11 +170,16 @@ class BatchLoading:
         self._history = history
         self._get_loop = get_loop
         self._epochs: WeakKeyDictionary[Any, _Epoch] = WeakKeyDictionary()
-        self._sources: dict[tuple[int, CallSite], _Source] = {}
+        self._sources: WeakKeyDictionary[object, dict[CallSite, _Source]] = WeakKeyDictionary()  # By sampler.
         self._seeding = ExitStack()
         patches.callback(self._request_deferred)
         patches.replace(LoaderIterator, "_next_index", self._on_next_indices)
         patches.replace(LoaderIterator, "__next__", self._on_next_batch)
+
+    def _count_passes(self) -> int:
+        """Return the calling thread's training passes, also before joining, which overflows may delay."""
+        loop = self._get_loop()
+        return loop.total_passes if loop else self._history.early_passes[threading.get_ident()]
 
     def _find_epoch(self, iterator: Any) -> _Epoch | None:
         """Return the iterator's current epoch, or None if the indices do not tell what it will yield."""
@@ -178,12 +190,13 @@ class BatchLoading:
         epoch = self._epochs.get(iterator)
         if epoch is None or epoch.sampler is not iterator._sampler_iter:  # Persistent workers reuse their iterator.
             site = tuple(line for line in call_site() if line[0] != torch.utils.data.dataloader.__file__)
-            source = self._sources.setdefault((id(dataset), site), _Source())
-            loop = self._get_loop()
-            first_pass = loop.total_passes - iterator._num_yielded if loop else 0
-            num_drawn = getattr(iterator, "_send_idx", iterator._num_yielded)  # The epoch may be older than the patch.
-            requests = deque([_Request()] * (num_drawn - iterator._num_yielded))
-            epoch = _Epoch(iterator._sampler_iter, source, _make_reloader(iterator), first_pass, requests, num_drawn)
+            source = _Source(may_pad=iterator._collate_fn is not default_collate)
+            with suppress(TypeError):  # The sampler may be a list.
+                source = self._sources.setdefault(iterator._index_sampler, {}).setdefault(site, source)
+            # The epoch may be older than the patch.
+            first_pass = self._count_passes() - iterator._num_yielded
+            requests = deque([_Request()] * (getattr(iterator, "_send_idx", 0) - iterator._num_yielded))
+            epoch = _Epoch(iterator._sampler_iter, source, _make_reloader(iterator), first_pass, requests)
             self._epochs[iterator] = epoch
         return epoch
 
@@ -193,16 +206,18 @@ class BatchLoading:
             return draw(iterator)
         loop = self._get_loop()
         indices = draw(iterator)
-        number, source = epoch.num_drawn, epoch.source
-        epoch.num_drawn += 1
+        number, source = iterator._num_yielded + len(epoch.requests), epoch.source
         is_standard = type(iterator).__module__ == DataLoader.__module__ and iterator._auto_collation
-        if loop is None or not (source.is_training and is_standard and isinstance(indices, Sized)):
+        if not (source.is_training and is_standard and isinstance(indices, Sized)):
             epoch.requests.append(_Request(indices))
             return indices
-        seed = hash((torch.initial_seed(), loop.steps_taken, number, digest_indices(indices))) % (2**32 - 1) + 1
+        seed = (
+            hash((torch.initial_seed(), loop.steps_taken if loop else 0, number, digest_indices(indices))) % (2**32 - 1)
+            + 1
+        )
         # The first batch shows whether the epoch has other shapes, and Lightning's loop always computes it.
         can_defer = number > 0 and source.is_checked and not source.loads_all and len(indices) == source.size
-        is_deferred = can_defer and loop.will_skip(epoch.first_pass + number - loop.total_passes)
+        is_deferred = can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.total_passes)
         epoch.requests.append(_Request(indices, seed, is_deferred))
         if is_deferred:
             raise StopIteration  # The iterator then loads nothing, and asks again later.
@@ -221,8 +236,8 @@ class BatchLoading:
         if epoch is None:
             batch = load(iterator)
         else:
-            if loop is not None and iterator._num_yielded:
-                epoch.source.is_training |= loop.total_passes > epoch.first_pass
+            if iterator._num_yielded:
+                epoch.source.is_training |= self._count_passes() > epoch.first_pass
             request, batch = self._load_unless_deferred(load, iterator, epoch)
             reload = partial(epoch.reload, request.indices, request.seed)
             if request.is_deferred:

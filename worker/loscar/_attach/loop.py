@@ -15,6 +15,7 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -65,6 +66,7 @@ class ScriptHistory:
         started_at: The `time.time()` at which it was attached.
         backward_sites: The backward calls since the last optimizer step that no loop has accounted for.
         num_omitted_steps: Number of steps before joining, which a gradient scaler has omitted because of overflows.
+        early_passes: Number of backward calls before joining, by the ID of their thread.
         num_questions: Number of calls of `should_compute`.
         asks_if_catching_up: Whether the script has called `is_catching_up`.
         latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
@@ -79,6 +81,7 @@ class ScriptHistory:
     started_at: float = field(default_factory=time.time)
     backward_sites: list[CallSite] = field(default_factory=list)
     num_omitted_steps: int = 0
+    early_passes: Counter[int] = field(default_factory=Counter)
     num_questions: int = 0
     asks_if_catching_up: bool = False
     latest_dataset: object = None

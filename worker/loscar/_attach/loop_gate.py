@@ -179,6 +179,7 @@ class LoopGate:
 
         if self.loop is None:
             self.history.backward_sites.append(site)
+            self.history.early_passes[threading.get_ident()] += 1
             self._refuse_updates_by_hand(tensors)
             run(1.0)
         else:

@@ -28,7 +28,7 @@ SHAPE_READERS = {"len", "numel", "record_stream", "shape", "size", "ones_like", 
 WRITERS = {"setitem", "add", "sub", "mul", "div", "iadd", "isub", "imul", "idiv", "itruediv"}
 RECORDED = WRITERS | {"to", "cuda", "cpu", "type", "float", "half", "bfloat16", "long", "contiguous", "clone", "detach"}
 RECORDED |= {"data", "getitem", "view", "reshape", "flatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
-RECORDED |= {"cat", "eq", "ne", "flip", "roll", "rsub", "truediv", "interpolate"}
+RECORDED |= {"cat", "eq", "ne", "flip", "roll", "rsub", "truediv", "interpolate", "repeat", "expand", "stack"}
 
 
 class _Slot:
@@ -75,10 +75,13 @@ class StandIn(Tensor):
 
     @classmethod
     @disable_dynamo
-    def __torch_dispatch__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         """Use the true values. `torch.as_tensor`, `Variable` and TorchScript bypass `__torch_function__`."""
         args, kwargs = pytree.tree_map_only(StandIn, StandIn.load, (args, kwargs or {}))
         return function(*args, **kwargs)
+
+    def __float__(self) -> float:  # `torch.tensor` bypasses both handlers for the elements of a list.
+        return float(self.load())
 
     def as_subclass(self, cls: Any) -> Any:
         return self.load().as_subclass(cls)
@@ -123,7 +126,8 @@ class DeferredBatch:
     def record(self, function: Callable[..., Any], args: Any, kwargs: Any, result: Any) -> Any:
         """Remember a call, and return a copy of its `result` with stand-ins in place of the tensors."""
         stand_ins = {id(tensor): self._wrap(tensor) for tensor in iter_tensors(result)}
-        arguments = pytree.tree_map_only(StandIn, lambda tensor: tensor.slot, (args, kwargs))
+        # The script may overwrite the other operands before the batch is loaded.
+        arguments = pytree.tree_map_only(Tensor, lambda t: t.slot if type(t) is StandIn else t.clone(), (args, kwargs))
         self._operations.append((function, arguments, [stand_ins[id(tensor)].slot for tensor in iter_tensors(result)]))
         return deepcopy(result, stand_ins)
 
@@ -156,7 +160,7 @@ def load_stand_ins(value: object) -> None:
         if isinstance(tensor, StandIn):
             true_value = tensor.load()
             with suppress(RuntimeError), DisableTorchFunctionSubclass():  # Others may refer to its implementation.
-                torch.utils.swap_tensors(tensor, true_value.detach())
+                torch.utils.swap_tensors(tensor, true_value.detach())  # type: ignore[no-untyped-call]
 
 
 def has_only_tensors(batch: object, depth: int = 0) -> bool:

@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from copy import copy
 from dataclasses import replace
 from typing import NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch.optim import Optimizer
 
@@ -174,8 +174,7 @@ class WorkSplitter:
         self._step_weights: list[float] = []  # The results of `begin_pass` in the current step.
         self._step_share = 0.0
         self._scalers: WeakKeyDictionary[Optimizer, OptimizerScaler] = WeakKeyDictionary()
-        self._buffers = session.internals.flat_model.buffers
-        self._norm_layers = [m for m in session.internals.flat_model.module.modules() if isinstance(m, NormBase)]
+        self._norm_layers = WeakSet(m for m in session.internals.flat_model.module.modules() if isinstance(m, NormBase))
         self._scaled_statistics = ExitStack()
         self._mailbox.follows_micro_batches = True
 
@@ -294,7 +293,8 @@ class WorkSplitter:
             stride = self._cursor.stride if is_own else 0.0
             start, stop = next(iter(self._cursor.upcoming), (0, 0))
             self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
-            self._buffers.keeps_moving_averages = is_own or (stop > 0 and self._num_computed > 0)
+            buffers = self._session.internals.flat_model.buffers
+            buffers.keeps_moving_averages = is_own or (stop > 0 and self._num_computed > 0)
         if self._is_awaited:
             self._is_awaited = False
             self._connection.request_heartbeat()

@@ -12,6 +12,10 @@ from loscar._torch.optimizer_hooks import StepListener, post_step_hook, pre_step
 from loscar._torch.private_api import disable_dynamo
 
 
+def _call_original(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return original(*args, **kwargs)
+
+
 class Patches(ExitStack):
     """Replaces functions and listens to optimizer steps until it is closed, so its users need no cleanup of their own.
 
@@ -46,6 +50,8 @@ class Patches(ExitStack):
 
         @self.callback
         def restore() -> None:
+            nonlocal handler
+            handler = _call_original  # The compiler's tables keep the wrapper, which must not keep a model alive.
             if getattr(owner, name) is not wrapper:  # A later patch calls this one.
                 return
             if is_inherited:
