@@ -1,6 +1,6 @@
 """The effects that `WorkerStateMachine` returns: messages to send, updates for the local model, and notifications.
 
-K is the number of coordinates in an update.
+The server's `Goodbye` and `HeartbeatReply` are passed on as effects. K is the number of coordinates in an update.
 """
 
 from __future__ import annotations
@@ -8,9 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from loscar_core.compression.encoded_vector import EncodedVector
-from loscar_core.data.micro_batches import MicroBatchAssignment
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.messages import Goodbye, SnapshotRequest, WorkerMessage
+from loscar_core.protocol.messages import Goodbye, HeartbeatReply, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, indexer_size
 
@@ -174,26 +173,6 @@ class RunEnded:
 
 
 @dataclass(frozen=True, slots=True)
-class GoodbyeReceived:
-    """The server ended the stream."""
-
-    goodbye: Goodbye
-
-
-@dataclass(frozen=True, slots=True)
-class HeartbeatAcked:
-    """The server has replied to a heartbeat.
-
-    Attributes:
-        timestamp_ns: Timestamp of the heartbeat, for measuring the round-trip time.
-        micro_batches: Reply to the position of the training loop in the heartbeat.
-    """
-
-    timestamp_ns: int
-    micro_batches: MicroBatchAssignment | None = None
-
-
-@dataclass(frozen=True, slots=True)
 class LogWarning:
     """Log a warning for the user, or an ordinary line if it `is_informational`."""
 
@@ -210,6 +189,6 @@ WorkerEffect = (
     | ModelUpdate
     | InitialModelRequested
     | RunEnded
-    | GoodbyeReceived
-    | HeartbeatAcked
+    | Goodbye
+    | HeartbeatReply
 )

@@ -13,7 +13,6 @@ The engine coordinates these components, none of which calls it back:
     ContributionBuilder   encodes the captured values
     ContributionLog       tracks which contributions the global model includes
     IncomingSnapshot      receives the global model during a catch-up
-    TransferMonitor       notices whether a stream has advanced the worker
 """
 
 from __future__ import annotations
@@ -70,8 +69,6 @@ from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
     ContributionsResolved,
-    GoodbyeReceived,
-    HeartbeatAcked,
     InitializeModel,
     InitialModelRequested,
     LogWarning,
@@ -271,7 +268,7 @@ class WorkerStateMachine:
                 self.progress.on_heartbeat_reply(message)
                 if message.is_discarded:
                     self.builder.run_steps.reset()
-                return [HeartbeatAcked(message.timestamp_ns, message.micro_batches)]
+                return [message]
             case RosterChange():
                 self._on_roster_change(message)
             case Welcome():
@@ -286,7 +283,7 @@ class WorkerStateMachine:
             case LogMessage():
                 return [LogWarning(message.text, message.is_informational, is_from_server=True)]
             case Goodbye():
-                return [GoodbyeReceived(message)]
+                return [message]
         return []
 
     # --- Membership -----------------------------------------------------------------------------------------

@@ -45,6 +45,7 @@ from loscar_core.protocol.messages import (
     Contribution,
     Goodbye,
     Heartbeat,
+    HeartbeatReply,
     Leave,
     LeaveReason,
     ServerMessage,
@@ -58,8 +59,6 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.effects import (
     AggregateUpdate,
-    GoodbyeReceived,
-    HeartbeatAcked,
     LogWarning,
     RunEnded,
     SendMessage,
@@ -513,7 +512,7 @@ class Connection:
             match effect:
                 case SendMessage(message):
                     self._send(message)
-                case HeartbeatAcked(timestamp_ns, micro_batches):
+                case HeartbeatReply(timestamp_ns, micro_batches=micro_batches):
                     self.rtt_s = (time.perf_counter_ns() - timestamp_ns) / 1e9
                     self._monitor.on_heartbeat_reply()
                     if micro_batches is not None:
@@ -527,10 +526,9 @@ class Connection:
                     self._run_ended = True
         self._deliver(effects)
         for effect in effects:
-            match effect:
-                case GoodbyeReceived(goodbye):
-                    self._on_goodbye(goodbye)
-                    return True
+            if isinstance(effect, Goodbye):
+                self._on_goodbye(effect)
+                return True
         return False
 
     async def _call_or_leave(self, call: Any, function: Callable[[T], R], argument: T) -> R:
