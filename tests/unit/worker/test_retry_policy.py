@@ -116,7 +116,7 @@ def test_stream_that_breaks_after_a_silence_counts_as_stalled(
     engine = make_engine("w", 8)
     engine.on_message(Welcome(b"r" * 16, 1, 0, RunConfig(), 2.0, 15.0, (), -1.0))
     monitor = stream_monitor.StreamMonitor(engine)
-    monitor.on_accepted()
+    monitor.accepted = True
     clock.monotonic = lambda: silent_s
     monitor.on_closed(is_channel_ready=False)
     assert monitor.outcome(ConnectError("timed out")).cut == StreamCut(silent_s, stalled=stalled)

@@ -253,16 +253,13 @@ class Connection:
         if self._outbox is not None and isinstance(message, SnapshotChunk):
             self._snapshot_chunks.append(message)
             self._send_snapshot_chunk(self._outbox)
+        elif self._outbox is not None and isinstance(message, Contribution):
+            payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
+            self._outbox.put(payload, round_=message.round)
         elif self._outbox is not None:
-            round_number = message.round if isinstance(message, Contribution) else None
-            payload: bytes | LazyMessage
-            if isinstance(message, Contribution):
-                payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
-            else:
-                payload = encode_worker_message(message)
             # Nothing may overtake the hello, which has arrived once the server has replied.
             urgent = isinstance(message, Heartbeat) and self._outbox.receipts.received_bytes > 0
-            self._outbox.put(payload, urgent=urgent, round_=round_number)
+            self._outbox.put(encode_worker_message(message), urgent=urgent)
 
     def _send_snapshot_chunk(self, outbox: Outbox) -> None:
         """Queue the next piece of a model upload if the stream is idle, in the size that suits the stream now."""
@@ -436,7 +433,7 @@ class Connection:
                 raise
             if not done:
                 read.cancel()
-                self._monitor.on_silence()
+                self._monitor.fell_silent = True
                 raise ConnectError(f"no message from the server for {timeout_s:g} s")
             try:
                 data = read.result()
@@ -445,8 +442,7 @@ class Connection:
             except asyncio.CancelledError:
                 raise ConnectError("the call was cancelled") from None
             if data is grpc.aio.EOF:
-                await self._raise_final_status(call)
-                return
+                raise from_status(await call.code(), await call.details() or "the server ended the stream")
             self._monitor.on_message()
             if is_first:
                 is_first = False
@@ -478,7 +474,7 @@ class Connection:
     def _on_accepted(self) -> None:
         self.connected = True
         self._retry.on_connected()
-        self._monitor.on_accepted()
+        self._monitor.accepted = True
 
     async def _on_data(self, call: Any, data: bytes) -> bool:
         """Process one gRPC message, and return whether the server has ended the worker's membership."""
@@ -550,10 +546,6 @@ class Connection:
         await asyncio.wait({ended}, timeout=LEAVE_FLUSH_TIMEOUT_S)
         ended.cancel()
 
-    async def _raise_final_status(self, call: Any) -> None:
-        code = await call.code()
-        raise from_status(code, await call.details() or "the server ended the stream")
-
     def _on_goodbye(self, goodbye: Goodbye) -> None:
         if goodbye.reason in RECONNECT_REASONS:
             self._monitor.on_goodbye(goodbye.reason)
@@ -568,11 +560,8 @@ class Connection:
         outbox = self._outbox
         assert outbox is not None
 
-        def on_drained() -> None:
-            self._send_snapshot_chunk(outbox)
-
         try:
-            await outbox.write_all(call.write, lambda _: None, on_drained)
+            await outbox.write_all(call.write, lambda _: None, partial(self._send_snapshot_chunk, outbox))
             await call.done_writing()
         except (grpc.RpcError, asyncio.InvalidStateError):
             return  # The reader raises the error.

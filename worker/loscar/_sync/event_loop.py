@@ -16,6 +16,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable
+from functools import cache
 from typing import TypeVar
 
 from loscar_proto.system.event_loops import new_event_loop
@@ -29,38 +30,30 @@ CALL_TIMEOUT_S = 600.0
 """How long `call_on_io_thread` waits. With a large model, the I/O thread can be busy for a long time."""
 
 
-class EventLoopThread:
-    """An event loop that runs on a daemon thread until stopped."""
-
-    def __init__(self) -> None:
-        self.loop = new_event_loop()
-        self.pid = os.getpid()
-        self._thread = threading.Thread(target=self._run, name="loscar", daemon=True)
-        self._thread.start()
-        atexit.register(self.stop)
-
-    def _run(self) -> None:
-        asyncio.set_event_loop(self.loop)
-        self.loop.run_forever()
-
-    def stop(self) -> None:
-        """Stop the loop and join its thread. Does nothing in a forked child, which has neither."""
-        if os.getpid() == self.pid and self._thread.is_alive():
-            self.loop.call_soon_threadsafe(self.loop.stop)
-            self._thread.join(STOP_TIMEOUT_S)
-
-
 _lock = threading.Lock()
-_shared: EventLoopThread | None = None
+
+
+@cache
+def _start_loop(pid: int) -> asyncio.AbstractEventLoop:
+    """Run a new event loop on a daemon thread until this process, whose ID is `pid`, exits."""
+    loop = new_event_loop()
+    loop.call_soon(asyncio.set_event_loop, loop)
+    thread = threading.Thread(target=loop.run_forever, name="loscar", daemon=True)
+    thread.start()
+
+    @atexit.register
+    def stop() -> None:
+        if os.getpid() == pid and thread.is_alive():  # A forked child has neither the loop nor the thread.
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join(STOP_TIMEOUT_S)
+
+    return loop
 
 
 def get_shared_loop() -> asyncio.AbstractEventLoop:
     """Return the process's event loop, and start it if necessary. A forked child gets a new loop."""
-    global _shared
     with _lock:
-        if _shared is None or _shared.pid != os.getpid():
-            _shared = EventLoopThread()
-        return _shared.loop
+        return _start_loop(os.getpid())
 
 
 def call_on_io_thread(function: Callable[[], T]) -> T:

@@ -36,8 +36,8 @@ class StreamMonitor:
     def __init__(self, engine: WorkerStateMachine) -> None:
         self._engine = engine
         self._replica_version = engine.run.initialized, engine.replica.position
-        self._fell_silent = False
-        self._accepted = False
+        self.fell_silent = False
+        self.accepted = False
         self._was_resumed = False
         self._was_dismissed = False
         self._idle_s = 0.0
@@ -65,19 +65,13 @@ class StreamMonitor:
     def on_message(self) -> None:
         self._last_message_s = time.monotonic()
 
-    def on_accepted(self) -> None:
-        self._accepted = True
-
     def on_heartbeat_reply(self) -> None:
         if not self._is_transferring:
             self._idle_s = time.monotonic() - self._opened_s
 
-    def on_silence(self) -> None:
-        self._fell_silent = True
-
     def on_goodbye(self, reason: LeaveReason) -> None:
         if reason is LeaveReason.LEASE_EXPIRED:
-            self.on_silence()
+            self.fell_silent = True
         else:
             self._was_dismissed = True
 
@@ -88,13 +82,13 @@ class StreamMonitor:
         welcome = self._engine.run.welcome
         heartbeat_s = DEFAULT_HEARTBEAT_S if welcome is None else welcome.heartbeat_s
         if now > self._last_message_s + SILENT_HEARTBEATS * heartbeat_s:
-            self.on_silence()
-        is_idle = self._idle_s > 0 and not (self._is_transferring or self._fell_silent)
+            self.fell_silent = True
+        is_idle = self._idle_s > 0 and not (self._is_transferring or self.fell_silent)
         self._ended_idle = is_idle and age_s >= MIN_IDLE_STREAM_S
         window = self._outbox.window
-        lost_large_hello = is_channel_ready and self._fell_silent and window.sent_bytes > MIN_MTU_BYTES
+        lost_large_hello = is_channel_ready and self.fell_silent and window.sent_bytes > MIN_MTU_BYTES
         # If an earlier hello has arrived, the likelier cause is a stuck server behind a proxy.
-        if self._accepted or (lost_large_hello and welcome is None):
+        if self.accepted or (lost_large_hello and welcome is None):
             self._cut = StreamCut(
                 age_s,
                 sent_bytes=window.sent_bytes - self._first_sent,
@@ -110,9 +104,9 @@ class StreamMonitor:
         # How much of an upload has arrived may become known only when the next call resumes it.
         uploaded_bytes = self._outbox.window.acked_bytes - self._earlier_acked
         downloaded_bytes = self._outbox.receipts.received_bytes - self._first_received
-        moved_data = self._accepted and max(uploaded_bytes, downloaded_bytes) >= MIN_RECEIPT_BYTES
-        was_refused = isinstance(cause, ProxyError) and not self._accepted
+        moved_data = self.accepted and max(uploaded_bytes, downloaded_bytes) >= MIN_RECEIPT_BYTES
+        was_refused = isinstance(cause, ProxyError) and not self.accepted
         cut = None
         if self._cut is not None and isinstance(cause, ConnectError) and not (self._was_dismissed or was_refused):
-            cut = replace(self._cut, stalled=self._fell_silent and not (made_progress or moved_data))
-        return StreamOutcome(self._accepted, made_progress, self._idle_s, cut, moved_data, self._was_resumed)
+            cut = replace(self._cut, stalled=self.fell_silent and not (made_progress or moved_data))
+        return StreamOutcome(self.accepted, made_progress, self._idle_s, cut, moved_data, self._was_resumed)
