@@ -18,6 +18,7 @@ class Membership:
         slot: Slot that the server assigned; -1 before the first welcome.
         predecessor_may_be_active: Whether the worker was resumed from a checkpoint, and the process that saved it may
             have contributed to the open round or to a round that this process missed.
+        withholds_ready: Whether the Ready message, after which rounds wait for this worker, is held back.
     """
 
     name: str
@@ -25,7 +26,7 @@ class Membership:
     requested_slot: int | None
     slot: int = -1
     predecessor_may_be_active: bool = False
-    _withholds_ready: bool = False
+    withholds_ready: bool = False
     _has_pending_ready: bool = False
 
     @property
@@ -40,18 +41,14 @@ class Membership:
         self.incarnation = worker_id + self.incarnation[len(worker_id) :]
         self.predecessor_may_be_active = True
 
-    def delay_ready_message(self) -> None:
-        """Hold back the Ready message, after which rounds wait for this worker, until `release_ready_message`."""
-        self._withholds_ready = True
-
     def ready_messages(self, position: Position) -> list[WorkerMessage]:
         """Return the message that the worker can join rounds from `position` on, unless it is held back."""
-        self._has_pending_ready = self._withholds_ready
-        return [] if self._withholds_ready else [Ready(position)]
+        self._has_pending_ready = self.withholds_ready
+        return [] if self.withholds_ready else [Ready(position)]
 
     def release_ready_message(self, position: Position) -> list[WorkerMessage]:
         """Stop holding back the message that the worker can join rounds, and return it if one is pending."""
-        self._withholds_ready = False
+        self.withholds_ready = False
         return self.ready_messages(position) if self._has_pending_ready else []
 
     def on_disconnect(self) -> None:

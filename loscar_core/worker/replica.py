@@ -174,9 +174,6 @@ class WorkerReplica(GlobalModelReplica):
         self.unread = None
         self.status = ReplicaStatus.IN_SYNC
 
-    def free_parameters(self) -> None:
-        self.vector = np.empty(0, np.float32)
-
     def apply_snapshot(self, snapshot: IncomingSnapshot) -> tuple[Floats, Floats]:
         """Replace this replica, or the part that changed, by the values downloaded from the server.
 

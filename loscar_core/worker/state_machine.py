@@ -186,7 +186,7 @@ class WorkerStateMachine:
         self.membership.slot = slot
 
     def send_ready_message(self) -> list[WorkerMessage]:
-        """Undo `Membership.delay_ready_message`, and return the Ready message if the worker has caught up."""
+        """Clear `Membership.withholds_ready`, and return the Ready message if the worker has caught up."""
         return self.membership.release_ready_message(self.replica.position)
 
     # --- Connection -----------------------------------------------------------------------------------------

@@ -170,7 +170,7 @@ class _Schedule:
                 worker.speed = pick([1.0, 1.0, 0.2, 0.05])
                 worker.link = pick([1.0, 1.0, 0.3, 0.1])
         if chaos.unready:
-            self.cluster.workers[-1].engine.membership.delay_ready_message()
+            self.cluster.workers[-1].engine.membership.withholds_ready = True
         self.stop_requester: SimWorker | None = None
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0

@@ -153,8 +153,8 @@ class Session:
             servers = self.internals.servers = make_servers()
             if state_dict is not None:
                 self._load_state_dict(state_dict)
-            if ranks is not None:
-                servers.disable_merge_time_budget()  # Every time slice would cost a broadcast of the model.
+            for sync in servers.model_syncs:
+                sync.spreads_merges = ranks is None  # Every time slice would cost a broadcast of the model.
             servers.connect(WaitLogger(servers).log_if_due)
             servers.start_training(overrides)
             self._synchronize()  # With `local_steps=0`, the first contribution is due before the first step.
@@ -523,9 +523,8 @@ class Session:
 
         def restore() -> None:
             final = self._servers.final_model()
-            if (
-                final is None or not self._flat_model.parameters
-            ):  # With `--final-round none`, each worker keeps its own model.
+            # With `--final-round none`, each worker keeps its own model.
+            if final is None or not self._flat_model.parameters:
                 return
             parameters, buffers = final
             if not self._flat_model.restore(None if keep_parameters else parameters, buffers):
@@ -655,7 +654,8 @@ class Session:
             >>> session.set_address("replacement.example.com:50051")
         """
         if self.internals.servers is not None:
-            self.internals.servers.set_addresses(parse_servers(servers))
+            for connection, address in zip(self._servers.connections, parse_servers(servers), strict=True):
+                connection.address = address
 
     def interrupt(self) -> None:
         """Make blocking calls such as `step` and `finish` stop waiting, so that the training loop can exit.

@@ -44,7 +44,6 @@ from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.messages import Contribution, WorkerMessage
 from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import indexer_size
 from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.effects import (
     AggregateUpdate,
@@ -250,7 +249,7 @@ class Communicator:
         """Free this worker's replica. Call this only after the connection has closed."""
         self.mailbox.run_end = None
         self._awaiting_copies.clear()  # Their callbacks read the global model.
-        self._engine.replica.free_parameters()
+        self._engine.replica.vector = EMPTY_ARRAY
 
     def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
         """Return the engine's state as named arrays for a checkpoint.
@@ -315,7 +314,7 @@ class Communicator:
                 messages = self._make_contribution(replace(captured, values=None, buffers=None))
             else:
                 if captured.values is not None:
-                    self._non_finite.on_finite_values(indexer_size(captured.announcement.indexer), engine.builder.loss)
+                    self._non_finite.on_finite_values(captured.announcement.size, engine.builder.loss)
             if messages is None:
                 on_rejected()
                 return
@@ -324,7 +323,8 @@ class Communicator:
             self._send(messages)
             self.publish_status()
 
-        self._call_after_copies(captured.host_copies, encode_and_send)
+        copies = [copy for copy in (captured.values, captured.buffers) if copy is not None]
+        self._call_after_copies(copies, encode_and_send)
 
     def _make_contribution(self, captured: LocalValues) -> Sequence[Contribution] | None:
         engine = self._engine
@@ -369,12 +369,10 @@ class Communicator:
                     values=model.split_by_segment(selection, new_replica),
                     dtypes=[model.storages[segment.storage].dtype for segment in selection.segments],
                 )
-            case ResetUpdate(indices, values):
+            case ResetUpdate(indices, values) | CorrectionUpdate(indices, values):
                 selection = model.select(indices)
-                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep=0.0)
-            case CorrectionUpdate(indices, values):
-                selection = model.select(indices)
-                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values))
+                keep = 0.0 if isinstance(effect, ResetUpdate) else 1.0
+                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep)
             case ContributionsResolved():
                 return PreparedUpdate(effect, now, EMPTY_SELECTION)
             case InitializeModel():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from numbers import Integral
 
@@ -63,34 +63,6 @@ class SyncScheduleOverrides:
     overlap_steps: int | str | None = None
 
 
-class MergeTimeBudget:
-    """Limits how long a merge may delay the next optimizer step.
-
-    Attributes:
-        enabled: Whether a merge or prefetch may be spread over several steps.
-        step_started_s: Time at which the current step began.
-        deadline_s: Time at which the current merge must pause.
-    """
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.enabled = True
-        self.step_started_s = math.inf
-        self.deadline_s = math.inf
-        self._clock = clock
-
-    def budget_s(self, schedule: SyncSchedule) -> float:
-        """Return the seconds for which merging may delay the next optimizer step.
-
-        There is no limit in the run's final round, or if `schedule` fixes the number of steps before each merge.
-        """
-        if not self.enabled or schedule.overlap_steps is not None or schedule.in_final_round:
-            return math.inf
-        return max(MIN_MERGE_TIME_BUDGET_S, MERGE_BUDGET_STEP_FRACTION * (self._clock() - self.step_started_s))
-
-    def is_exhausted(self) -> bool:
-        return self._clock() >= self.deadline_s
-
-
 class UnsentProgressTracker:
     """Tracks which parameters hold local training that no round has averaged yet, after a worker's last step.
 
@@ -122,28 +94,36 @@ class UnsentProgressTracker:
 class ModelSync:
     """Merges one server's updates into the model, and copies out the parameters that its rounds average.
 
-    `flat_model` is the part of the model that this server aggregates.
+    `flat_model` is the part of the model that this server aggregates, and `shard` is the server's index.
 
     Attributes:
         round: Number of the last round that was merged into the model, or 0 before the first.
         finished: Whether the server has ended the run and all updates are merged.
         run_end: The notification of the run's end, which holds the final model if there is one.
+        spreads_merges: Whether a merge or prefetch may be spread over several steps.
     """
 
     def __init__(
-        self, flat_model: FlatModel, communicator: Communicator, stats: TrainingStats, hooks: SessionHooks
+        self,
+        flat_model: FlatModel,
+        communicator: Communicator,
+        stats: TrainingStats,
+        hooks: SessionHooks,
+        shard: int = 0,
     ) -> None:
         self.communicator = communicator
         self.mailbox = communicator.mailbox
         self.copier = ValueCapturer(flat_model, communicator, stats)
-        self.time_budget = MergeTimeBudget(stats.clock)
+        self.spreads_merges = True
+        self._step_started_s = math.inf
+        self._merge_deadline_s = math.inf  # At which the current merge must pause.
         self.round = 0
         self.finished = False
         self.run_end: RunEnded | None = None
         self._flat_model = flat_model
         self.stats = stats
         self._observer = hooks.observer
-        self._reporter = RoundReporter(stats, hooks.on_round)
+        self._reporter = RoundReporter(stats, hooks.on_round, shard)
         self.schedule = SyncSchedule(1, 1.0, None, 0.0)  # Replaced in `start_training`.
         self._drain: UnsentProgressTracker | None = None
         self._merge_in_progress: Iterator[None] | None = None
@@ -222,7 +202,9 @@ class ModelSync:
         mailbox = self.mailbox
         schedule = self.schedule
         clock = self.stats.clock
-        slice_s = self.time_budget.budget_s(schedule)
+        slice_s = math.inf  # For which merging may delay the next optimizer step.
+        if self.spreads_merges and schedule.overlap_steps is None and not schedule.in_final_round:
+            slice_s = max(MIN_MERGE_TIME_BUDGET_S, MERGE_BUDGET_STEP_FRACTION * (clock() - self._step_started_s))
         # Allow one time slice per waiting update, so that merging keeps up with the rounds.
         backlog = len(mailbox.updates) + (self._merge_in_progress is not None)
         deadline_s = clock() + slice_s * max(1, backlog)
@@ -260,7 +242,7 @@ class ModelSync:
                     self._capture(pending)
                 case TrainingAction.WAIT:
                     return TrainingAction.WAIT, version
-        self.time_budget.step_started_s = clock()
+        self._step_started_s = clock()
         return TrainingAction.TRAIN, mailbox.version
 
     def continue_merge(self, deadline_s: float = math.inf) -> bool:
@@ -269,7 +251,7 @@ class ModelSync:
         merge, self._merge_in_progress = self._merge_in_progress, None
         if merge is None:
             return True
-        self.time_budget.deadline_s = deadline_s
+        self._merge_deadline_s = deadline_s
         for _ in merge:
             self._merge_in_progress = merge
             return False
@@ -350,7 +332,7 @@ class ModelSync:
         yield from model.update_incrementally(
             prepared.selection,
             prepared.apply_to,
-            lambda: not overwrites and self.time_budget.is_exhausted(),
+            lambda: not overwrites and self.stats.clock() >= self._merge_deadline_s,
             in_place=bool(prepared.encoded_terms),
         )
         if overwrites:

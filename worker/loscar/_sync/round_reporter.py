@@ -29,7 +29,8 @@ class SessionHooks:
 class RoundReporter:
     """Reports each merged round to the user's callback, with the timing of its upload and its merge."""
 
-    def __init__(self, stats: TrainingStats, on_round: Callable[[RoundRecord], None] | None) -> None:
+    def __init__(self, stats: TrainingStats, on_round: Callable[[RoundRecord], None] | None, shard: int) -> None:
+        self._shard = shard
         self._stats = stats
         self._on_round = on_round
         self._captured_s: float | None = None
@@ -77,5 +78,6 @@ class RoundReporter:
                 bytes_up=status.traffic.bytes_up,
                 bytes_down=status.traffic.bytes_down,
                 distance=merged.distance,
+                shard=self._shard,
             )
             self._on_round(record)

@@ -11,7 +11,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from functools import partial
 from typing import Any
 
@@ -27,7 +27,6 @@ from loscar._sync.status import EngineStatus, SessionStatus
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.training_stats import TrainingStats, describe_device
 from loscar._torch.flat_model import FlatModel
-from loscar.round_record import RoundRecord
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, RunFinishedError
 from loscar_core.protocol.config import RunConfig
@@ -48,24 +47,6 @@ PER_SHARD_SETTINGS = frozenset(
 )
 """Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
 ends the run."""
-
-
-@dataclass(frozen=True, slots=True)
-class JoinRequest:
-    """Who a worker is and which run it wants to join.
-
-    Attributes:
-        incarnation: Identifier of this worker process.
-        slot: The requested index of the worker in the run, or None for any.
-        run_id: Identifier of the only run to join, or empty for any run.
-        seen_end_marker: Identifies a run that this worker has seen finish and must not join again, or is empty.
-    """
-
-    name: str
-    incarnation: bytes
-    slot: int | None = None
-    run_id: bytes = b""
-    seen_end_marker: bytes = b""
 
 
 class ServerGroup:
@@ -216,10 +197,6 @@ class ServerGroup:
         for sync in self.model_syncs:
             sync.start_training(overrides)
 
-    def set_addresses(self, addresses: Sequence[str]) -> None:
-        for connection, address in zip(self.connections, addresses, strict=True):
-            connection.address = address
-
     def start_drain(self, *, leave_when_drained: bool) -> None:
         """Stop training, and send the local training that has not been averaged yet over the following rounds."""
         for sync in self.model_syncs:
@@ -285,11 +262,6 @@ class ServerGroup:
         self.stats.end_training()
         self.finished = True
         return TrainingAction.TRAIN, versions
-
-    def disable_merge_time_budget(self) -> None:
-        """Complete every merge at once instead of spreading it over several steps."""
-        for sync in self.model_syncs:
-            sync.time_budget.enabled = False
 
     # --- The global model and saved states ------------------------------------------------------------------
 
@@ -360,9 +332,14 @@ class ServerGroup:
 
 
 def make_server_group(
-    flat_model: FlatModel, request: JoinRequest, servers: Sequence[ConnectionOptions], hooks: SessionHooks
+    flat_model: FlatModel,
+    make_engine: Callable[..., WorkerStateMachine],
+    servers: Sequence[ConnectionOptions],
+    hooks: SessionHooks,
 ) -> ServerGroup:
     """Create the objects of both threads for each of the `servers`, which are in the order of the shards.
+
+    `make_engine` is `WorkerStateMachine` with the worker's identity and the requested run already bound.
 
     Raises:
         ConfigError: If the model has fewer parameters than there are servers.
@@ -373,20 +350,10 @@ def make_server_group(
     def create_io_side(
         shard: Shard, model: FlatModel, parameters: UnreadParameters, buffers: Floats
     ) -> tuple[Connection, Communicator]:
-        engine = WorkerStateMachine(
-            request.name,
-            request.incarnation,
-            model.layout,
-            parameters,
-            buffers,
-            run_id=request.run_id,
-            slot=request.slot,
-            shard=shard,
-            finished_run_marker=request.seen_end_marker,
-            array_pool=ArrayPool(allocate_in_temp_file_or_warn),
-        )
+        array_pool = ArrayPool(allocate_in_temp_file_or_warn)
+        engine = make_engine(model.layout, parameters, buffers, shard=shard, array_pool=array_pool)
         if shard.count > 1:  # No server may wait for this worker until all have accepted it.
-            engine.membership.delay_ready_message()
+            engine.membership.withholds_ready = True
         connection = Connection(
             engine, servers[shard.index], lambda: make_shard_report(shard, stats, communicator.publish_status())
         )
@@ -402,10 +369,6 @@ def make_server_group(
         )
         return connection, communicator
 
-    def report_round(index: int, record: RoundRecord) -> None:
-        if hooks.on_round is not None:
-            hooks.on_round(replace(record, shard=index))
-
     connections = []
     model_syncs = []
     for index in range(len(servers)):
@@ -416,9 +379,8 @@ def make_server_group(
         connection, communicator = call_on_io_thread(
             partial(create_io_side, shard, model, parameters, model.read_buffers())
         )
-        shard_hooks = hooks if index == 0 else replace(hooks, on_round=partial(report_round, index))
         connections.append(connection)
-        model_syncs.append(ModelSync(model, communicator, stats, shard_hooks))
+        model_syncs.append(ModelSync(model, communicator, stats, hooks, index))
     return ServerGroup(flat_model, model_syncs, stats, connections)
 
 

@@ -51,11 +51,6 @@ class LocalValues:
     total_steps: int
     samples_per_step: int = 0
 
-    @property
-    def host_copies(self) -> list[HostCopy]:
-        """The GPU-to-host copies of parameters and buffers that must complete before these values can be sent."""
-        return [copy for copy in (self.values, self.buffers) if copy is not None]
-
 
 @dataclass(frozen=True, slots=True)
 class StagedValues:

@@ -208,18 +208,13 @@ class TrainingStats:
         """Build the report for a heartbeat on the I/O thread. Without `collect_losses`, it repeats the last mean."""
         if collect_losses:
             self.losses.update_mean()
-        traffic = status.traffic
         steps = self.steps
         return WorkerReport(
             steps,
             self.losses.mean,
             self.idle_s,
             self.elapsed_s,
-            traffic.sent,
-            traffic.included,
-            traffic.deferred,
-            traffic.bytes_up,
-            traffic.bytes_down,
+            **status.traffic._asdict(),
             done=self.draining,
             overhead_s=self.overhead_s,
             device=self.device,
