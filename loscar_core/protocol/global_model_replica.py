@@ -9,7 +9,7 @@ large round, it covers sums of the values' bit patterns, which take a fraction o
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from typing_extensions import Self
@@ -121,19 +121,13 @@ class GlobalModelReplica:
 
     def copy(self, vector: Floats | None = None) -> GlobalModelReplica:
         """Return a deep copy. If the caller has already copied the parameters, it passes that array as `vector`."""
-        duplicate = GlobalModelReplica(
-            self.vector.copy() if vector is None else vector,
-            self.buffers.copy(),
-            self.position,
-            self.digest,
-            self.term_history,
-            self.inclusion.copy(),
-            members=self.members,
-            mutable_buffer_size=self.mutable_buffer_size,
-            steps=self.steps,
+        return replace(
+            self,
+            vector=self.vector.copy() if vector is None else vector,
+            buffers=self.buffers.copy(),
+            inclusion=self.inclusion.copy(),
+            history=RoundHistory(self.history.entries),
         )
-        duplicate.history.entries.extend(self.history.entries)
-        return duplicate
 
     def gather(self, indexer: Indexer) -> Floats:
         """Return the parameters at the coordinates `indexer`: a view for a slice, and otherwise a copy."""

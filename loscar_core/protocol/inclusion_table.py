@@ -74,6 +74,8 @@ class InclusionTable:
 
     def _apply_pending(self) -> None:
         """Convert the recorded bitmaps into entries, and evict the oldest entries if the table is over capacity."""
+        if not self._pending:
+            return
         for round_, bitmaps, roster in self._pending:
             masks: dict[int, int] = {}
             for bucket, bitmap in enumerate(bitmaps):
@@ -86,11 +88,7 @@ class InclusionTable:
                     # Reinsert the entry, so that the dict stays ordered from oldest to newest.
                     self._entries.pop(incarnation, None)
                     self._entries[incarnation] = entry_by_mask[mask]
-        capacity = (
-            max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1].roster))
-            if self._pending
-            else len(self._entries)
-        )
+        capacity = max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1].roster))
         self._pending.clear()
         if len(self._entries) > capacity:
             evicted_round = self._entries.pop(EVICTED_ENTRIES_KEY, InclusionEntry()).round

@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import accumulate
 from math import prod
 from typing import NamedTuple
 
@@ -181,10 +182,7 @@ class Layout:
 
 def tensor_offsets(specs: Iterable[TensorSpec]) -> list[int]:
     """Return the offset of each tensor in the flat vector, followed by the vector's length."""
-    starts = [0]
-    for tensor in specs:
-        starts.append(starts[-1] + tensor.size)
-    return starts
+    return list(accumulate((tensor.size for tensor in specs), initial=0))
 
 
 def require_same_layout(ours: Layout, theirs: Layout) -> None:

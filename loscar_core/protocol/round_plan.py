@@ -7,7 +7,7 @@ follow from the plan and the run's seed, so no indices are sent.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
@@ -238,8 +238,8 @@ def ends_with_async_round(recent_rounds: Sequence[HistoryEntry]) -> bool:
 class RoundHistory:
     """The last `HISTORY_ROUNDS` committed rounds of a replica, oldest first."""
 
-    def __init__(self) -> None:
-        self.entries: deque[HistoryEntry] = deque(maxlen=HISTORY_ROUNDS)
+    def __init__(self, entries: Iterable[HistoryEntry] = ()) -> None:
+        self.entries = deque(entries, maxlen=HISTORY_ROUNDS)
 
     def last(self, count: int) -> tuple[HistoryEntry, ...]:
         """Return the latest `count` entries, oldest first."""
@@ -256,7 +256,4 @@ class RoundHistory:
 
     def digest_at(self, position: Position) -> int | None:
         """Return the digest at `position`, or None if the history does not contain it."""
-        for entry in reversed(self.entries):
-            if entry.position == position:
-                return entry.digest
-        return None
+        return next((entry.digest for entry in reversed(self.entries) if entry.position == position), None)

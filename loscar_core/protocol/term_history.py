@@ -8,6 +8,7 @@ determines the last round that two replicas have in common.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import pairwise
 
 from loscar_core.errors import MalformedMessageError
 
@@ -38,9 +39,7 @@ class TermHistory:
     term_starts: tuple[tuple[int, int], ...] = ()
 
     def __post_init__(self) -> None:
-        for (term, first_round), (next_term, next_first_round) in zip(
-            self.term_starts, self.term_starts[1:], strict=False
-        ):
+        for (term, first_round), (next_term, next_first_round) in pairwise(self.term_starts):
             if next_term <= term or next_first_round <= first_round:
                 raise MalformedMessageError(f"term history {self.term_starts} is not strictly increasing")
 
@@ -52,16 +51,7 @@ class TermHistory:
 
     def term_of(self, round_: int) -> int:
         """Return the term that committed a round, or 0 if the round precedes the first entry."""
-        term = 0
-        for candidate, first in self.term_starts:
-            if first > round_:
-                break
-            term = candidate
-        return term
-
-    def truncated(self, round_: int) -> TermHistory:
-        """Return the term history as it was after round `round_`."""
-        return TermHistory(tuple(start for start in self.term_starts if start[1] <= round_))
+        return next((term for term, first in reversed(self.term_starts) if first <= round_), 0)
 
     def last_common_round(self, round_: int, other: TermHistory, other_round: int) -> int:
         """Return the last round that this history, at `round_`, has in common with `other`, at `other_round`."""

@@ -103,7 +103,8 @@ def rounds_to_cover_model(num_parameters: int, count: int) -> int:
         ConfigError: If `num_parameters` is not in [1, 2^40] or `count` is not in [1, num_parameters].
     """
     _check_num_parameters(num_parameters)
-    _check_count(count, num_parameters)
+    if not 1 <= count <= num_parameters:
+        raise ConfigError(f"count {count} is not in [1, {num_parameters}]")
     return ceil_div(num_parameters, count)
 
 
@@ -181,8 +182,7 @@ def coordinate_span(indexer: Indexer) -> tuple[int, int]:
 
 
 def _check_arguments(seed: int, round: int, num_parameters: int, count: int) -> None:
-    _check_num_parameters(num_parameters)
-    _check_count(count, num_parameters)
+    rounds_to_cover_model(num_parameters, count)  # Checks both arguments.
     if not 1 <= round <= _MAX_UINT64:
         raise ConfigError(f"round {round} is not in [1, 2^64)")
     if not 0 <= seed <= _MAX_UINT64:
@@ -192,8 +192,3 @@ def _check_arguments(seed: int, round: int, num_parameters: int, count: int) -> 
 def _check_num_parameters(num_parameters: int) -> None:
     if not 1 <= num_parameters <= MAX_DOMAIN:
         raise ConfigError(f"dimension {num_parameters} is not in [1, 2^40]")
-
-
-def _check_count(count: int, num_parameters: int) -> None:
-    if not 1 <= count <= num_parameters:
-        raise ConfigError(f"count {count} is not in [1, {num_parameters}]")

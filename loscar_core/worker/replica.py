@@ -19,6 +19,7 @@ from loscar_core.protocol.global_model_replica import (
 )
 from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import Commit
+from loscar_core.protocol.round_plan import RoundHistory
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.worker.catch_up import IncomingSnapshot
@@ -198,7 +199,5 @@ class WorkerReplica(GlobalModelReplica):
         self.inclusion = InclusionTable(catch_up.inclusion)
         self.members = catch_up.members
         self.steps = catch_up.steps
-        self.history.entries.clear()
-        for entry in catch_up.recent_rounds:
-            self.history.entries.append(entry)
+        self.history = RoundHistory(catch_up.recent_rounds)
         return before, after

@@ -21,7 +21,7 @@ from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout, tensor_offsets
-from loscar_core.selection.selectors import Indexer, Indices
+from loscar_core.selection.selectors import Indexer, Indices, coordinate_span
 from loscar_core.server.aggregation.outer_step import row_width, safe_ratio
 
 MAX_UNTRAINED_RATIO = 0.25
@@ -44,12 +44,12 @@ class RowIndex:
     """Finds the rows of the tensors of `layout`, whose first and last tensor may be partial. A vector is one row."""
 
     def __init__(self, layout: Layout) -> None:
-        self._offsets = list(tensor_offsets(layout.parameters))
+        self._offsets = tensor_offsets(layout.parameters)
         self._origins = [spec.origin() for spec in layout.parameters]
 
     def starts(self, selected: Indexer) -> Indices:
         """Return the positions in a selection of ascending coordinates at which a row begins. The first is 0."""
-        low, high = (selected.start, selected.stop) if isinstance(selected, slice) else (selected[0], selected[-1] + 1)
+        low, high = coordinate_span(selected)
         pieces = []
         for index in range(bisect_right(self._offsets, low) - 1, bisect_right(self._offsets, high - 1)):
             tensor, first, _ = self._origins[index]

@@ -265,7 +265,7 @@ class FlatModel:
 
         The flat tensors still hold the values from before such a change.
         """
-        self.change_detector.disable()
+        self.change_detector.is_enabled = False
         self.frozen_check.disable()  # The owner may have merged an adapter to export it.
         for index, (p, spec) in enumerate(zip(self.parameters, self.layout.parameters, strict=True)):
             view = self._storage_map.view(index, spec.shape)

@@ -195,12 +195,8 @@ def _samples(tensor: Tensor) -> Tensor:
     """Return up to `FINGERPRINT_SAMPLES` evenly spaced values of a tensor, as finite float32."""
     last, count = tensor.numel() - 1, min(FINGERPRINT_SAMPLES, tensor.numel())
     indices = torch.arange(count, device=tensor.device) * last // max(1, count - 1)
-    return (
-        tensor.reshape(-1)[indices]
-        .float()
-        .nan_to_num(MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE, -MAX_FINGERPRINT_VALUE)
-        .clamp(-MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE)
-    )
+    limit = MAX_FINGERPRINT_VALUE
+    return tensor.reshape(-1)[indices].float().nan_to_num(limit).clamp(-limit, limit)
 
 
 @cache

@@ -39,11 +39,8 @@ class ModelChangeDetector:
         }
         self._checksums: dict[int, int] = {}  # Of unfrozen parameters, by id.
         self._checks_since_unfreeze = 0
-        self._is_enabled = True
+        self.is_enabled = True
         self._record_structure()
-
-    def disable(self) -> None:
-        self._is_enabled = False
 
     def _record_structure(self) -> None:
         """Record the module's current parameters and submodules as the baseline for later checks."""
@@ -69,7 +66,7 @@ class ModelChangeDetector:
         Raises:
             ModelChangedError: If the module trains a tensor that is not averaged, or has lost an averaged tensor.
         """
-        if not self._is_enabled:
+        if not self.is_enabled:
             return
         if not self._is_structure_unchanged():
             self._check_structure()
@@ -88,7 +85,8 @@ class ModelChangeDetector:
             for p in parameters:
                 checksum = _checksum(p)
                 if self._checksums.setdefault(id(p), checksum) != checksum:
-                    self._raise_changed(self._name_of(p), "was frozen, and is trained now")
+                    name = next(name for name, other in self._module.named_parameters() if other is p)
+                    self._raise_changed(name, "was frozen, and is trained now")
 
     def _check_structure(self) -> None:
         """Raise ModelChangedError if a structural change affects training, and warn if it only affects buffers."""
@@ -113,9 +111,6 @@ class ModelChangeDetector:
         for name, p in present.items():
             if p.requires_grad and id(p) not in known_ids:
                 self._raise_changed(name, "was added after joining")
-
-    def _name_of(self, parameter: Tensor) -> str:
-        return next(name for name, p in self._module.named_parameters() if p is parameter)
 
     @staticmethod
     def _raise_changed(name: str, change: str) -> NoReturn:
