@@ -19,12 +19,8 @@ class MissingFinalUpdateTracker:
     def __init__(self, aggregator: SyncAggregator) -> None:
         self._aggregator = aggregator
         self._contributors: set[bytes] | None = None  # Workers in every final round that this server has committed.
-        self._complete_stragglers: set[bytes] = set()
+        self.complete_stragglers: set[bytes] = set()  # Whose last asynchronous update was applied in full.
         self._disconnected: dict[bytes, str] = {}
-
-    def on_straggler_complete(self, member: Member) -> None:
-        """Record that the server has applied the last asynchronous update of a straggler in full."""
-        self._complete_stragglers.add(member.worker_id)
 
     def on_final_round(self, final_round: RoundAccumulator) -> None:
         """Record the contributors of a committed final round."""
@@ -64,14 +60,14 @@ class MissingFinalUpdateTracker:
     def _complete_workers(self) -> set[bytes]:
         """Return the IDs of the workers whose local training is completely included in the final model."""
         if self._contributors is not None:
-            return self._contributors | self._complete_stragglers
+            return self._contributors | self.complete_stragglers
         # An earlier server held the final rounds, or there were none.
         replica = self._aggregator.replica
         final_rounds = [
             entry.plan.round for entry in replica.history.last(MAX_FINAL_ROUNDS) if entry.plan.kind.ends_training
         ]
         if replica.position.round not in final_rounds:
-            return self._complete_stragglers
+            return self.complete_stragglers
         return {
             worker_id
             for worker_id, entry in replica.inclusion.latest_by_worker().items()

@@ -45,11 +45,6 @@ class JoinedRun:
             raise MalformedMessageError("the first message of a server must be a welcome")
         return self.config
 
-    def restrict_to(self, run_id: bytes) -> None:
-        """Accept only the run with this ID from now on."""
-        self.run_id = run_id
-        self.accepts_any_run = False
-
     def resume(self, run_id: bytes, config: RunConfig) -> None:
         """Continue the run from which a checkpoint was saved."""
         self.run_id = run_id

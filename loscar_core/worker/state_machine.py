@@ -182,7 +182,8 @@ class WorkerStateMachine:
 
     def restrict_to_run(self, run_id: bytes, slot: int) -> None:
         """Join only the run `run_id` and request the worker index `slot`, both as another server has assigned them."""
-        self.run.restrict_to(run_id)
+        self.run.run_id = run_id
+        self.run.accepts_any_run = False
         self.membership.slot = slot
 
     def send_ready_message(self) -> list[WorkerMessage]:

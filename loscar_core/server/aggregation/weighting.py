@@ -138,8 +138,7 @@ class ContributionWeighting:
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""
-        steps = {name: self.work.recent_steps(name) for name in workers}
-        work = {name: count * self.work.step_size(name) for name, count in steps.items() if count is not None}
+        work = {name: amount for name in workers if (amount := self.work.recent_work(name)) is not None}
         fastest = max(work.values(), default=0.0)
         if self.aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)

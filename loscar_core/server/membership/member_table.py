@@ -48,27 +48,21 @@ class DepartureLog:
         self.recent: deque[Departure] = deque(maxlen=256)
         self.counts: dict[LeaveReason, int] = {}
         self.last_s = now
-        self._stats: dict[bytes, MemberStats] = {}  # By worker ID, oldest departure first.
-        self._superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_REPLACED_WORKERS)
+        self.stats: dict[bytes, MemberStats] = {}  # By worker ID, oldest departure first.
+        self.superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_REPLACED_WORKERS)
 
     def add(self, member: Member, reason: LeaveReason, detail: str, now: float, capacity: int) -> Departure:
         """Record a departure, and keep the statistics of up to `capacity` workers in case they return."""
         self.last_s = now
         if reason is LeaveReason.SUPERSEDED:
-            self._superseded.append(member.incarnation)
-        self._stats[member.worker_id] = member.stats
-        while len(self._stats) > capacity:
-            del self._stats[next(iter(self._stats))]
+            self.superseded.append(member.incarnation)
+        self.stats[member.worker_id] = member.stats
+        while len(self.stats) > capacity:
+            del self.stats[next(iter(self.stats))]
         departure = Departure(member.name, member.slot, reason, detail, now, member.incarnation)
         self.recent.append(departure)
         self.counts[reason] = self.counts.get(reason, 0) + 1
         return departure
-
-    def is_superseded(self, incarnation: bytes) -> bool:
-        return incarnation in self._superseded
-
-    def pop_stats(self, worker_id: bytes) -> MemberStats | None:
-        return self._stats.pop(worker_id, None)
 
 
 class NameRegistry:
@@ -250,7 +244,7 @@ class MemberTable:
         hello = replace(hello, name=self.names.resolve(hello, self._limits.worker_timeout_s, now))
         if hello.incarnation == EVICTED_ENTRIES_KEY:
             raise ConfigError("an incarnation of zeros is reserved and cannot identify a worker")
-        if self.departures.is_superseded(hello.incarnation):
+        if hello.incarnation in self.departures.superseded:
             raise SupersededError(f"a newer worker named {hello.name!r} has taken over")
         replaces_member = self.names.by_name.get(hello.name) is not None
         if len(self) - replaces_member >= self._limits.max_workers:
@@ -267,7 +261,7 @@ class MemberTable:
     def add(self, peer: int, hello: Hello, now: float, caller: CallerIdentity = CallerIdentity()) -> Member:
         """Add a worker that `admit` has accepted. Any member of the same name must have been removed."""
         self.slots.expire_reservations(now)
-        previous = self.departures.pop_stats(worker_id_of(hello.incarnation))
+        previous = self.departures.stats.pop(worker_id_of(hello.incarnation), None)
         member = Member(peer, hello, self.slots.assign(hello), last_seen_s=now, caller=caller)
         if previous is not None:
             member.stats.copy_from_previous_connection(previous)

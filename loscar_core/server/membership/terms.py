@@ -16,13 +16,13 @@ class TermTracker:
     def __init__(self, highest_seen: int = 0) -> None:
         self.current = highest_seen + 1
         self.highest_seen = highest_seen
-        self._announced_to: set[bytes] = set()  # Incarnations that learned the current term from this server.
+        self.announced_to: set[bytes] = set()  # Incarnations that learned the current term from this server.
 
     def start_term(self, state: GlobalModelReplica) -> bool:
         """Open the term after all known terms and that of `state`, and return whether the current term has changed."""
         previous = self.current
         self.current = max(self.highest_seen, state.position.term) + 1
-        self._announced_to.clear()
+        self.announced_to.clear()
         return self.current != previous
 
     def retire_current_term(self) -> None:
@@ -32,10 +32,7 @@ class TermTracker:
     def on_hello(self, hello: Hello) -> bool:
         """Record the terms in a hello, and return whether another server has opened the current term or a later one."""
         self.highest_seen = max(self.highest_seen, hello.term, hello.position.term)
-        return hello.term >= self.current and hello.incarnation not in self._announced_to
-
-    def mark_term_announced(self, incarnation: bytes) -> None:
-        self._announced_to.add(incarnation)
+        return hello.term >= self.current and hello.incarnation not in self.announced_to
 
     def stale_reason(self, hello: Hello, state: GlobalModelReplica | None, *, no_workers: bool) -> str | None:
         """Return why a worker's hello implies that this server is stale, or None if it does not.

@@ -185,7 +185,7 @@ class ServerState:
 
     def send_welcome(self, member: Member) -> None:
         if self.phase is ServerPhase.SYNCING:  # Only this phase has to distinguish its own term from another server's.
-            self.terms.mark_term_announced(member.incarnation)
+            self.terms.announced_to.add(member.incarnation)
         hello = member.hello
         expects_recovery = self.handler.is_recovering or hello.term > self.terms.current or hello.position.term > 0
         self.send(

@@ -372,7 +372,7 @@ class Recovery(PhaseHandler):
         """Disconnect the worker that was asked for the model if it is overdue, so that another one is asked."""
         if self._transfer is not None and self.now >= self._transfer.deadline(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]
-            self._transfer.mark_overdue()
+            self._transfer.advanced_s = -math.inf  # The server does not wait for the return of a slow donor.
             self._faulty_donors.add(donor.incarnation)
             self.server.dismiss(donor, LeaveReason.LEASE_EXPIRED, "the worker did not send the requested model in time")
 

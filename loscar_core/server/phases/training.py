@@ -381,7 +381,7 @@ class Training(PhaseHandler):
             weights = tuple(accumulator.weights())
             server.emit(fx.AsyncUpdateApplied(position, accumulator.plan, weights, member.incarnation, previous_digest))
             if straggler.ended:
-                self._lost_progress.on_straggler_complete(member)
+                self._lost_progress.complete_stragglers.add(member.worker_id)
         if server.ending.stop_reason is None and straggler.can_return_to_sync_rounds:
             server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
             self._promote(straggler)

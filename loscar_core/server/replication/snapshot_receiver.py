@@ -70,16 +70,12 @@ class IncomingWorkerSnapshot:
         self._requested_offset = self.filled
         return SnapshotRequest(self.kind, self.filled)
 
-    def mark_overdue(self) -> None:
-        """Record that the donor was too slow, so that the server does not wait for its return."""
-        self.advanced_s = -math.inf
-
     def discard_values(self) -> None:
         self._receiver = None
         self._requested_offset = self._checksum = 0
 
-    def add(self, chunk: SnapshotChunk, now: float) -> bool:
-        """Store the next chunk of the snapshot, and return whether it is complete.
+    def add(self, chunk: SnapshotChunk, now: float) -> None:
+        """Store the next chunk of the snapshot.
 
         Raises:
             MalformedMessageError: If the chunk is unexpected, or a replica from one stream has the wrong checksum.
@@ -100,7 +96,6 @@ class IncomingWorkerSnapshot:
         self._checksum = crc32(as_bytes(values), self._checksum)
         if self.kind is SnapshotKind.REPLICA and not self._requested_offset and self._has_wrong_checksum:
             raise MalformedMessageError("the snapshot does not match the checksum that the worker reported")
-        return self.is_complete
 
     @property
     def _has_wrong_checksum(self) -> bool:

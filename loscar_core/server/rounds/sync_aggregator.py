@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Collection, Generator, Mapping
 from dataclasses import replace
 from enum import Enum, auto
-from typing import NamedTuple
 
 import numpy as np
 
@@ -65,11 +64,6 @@ class Pace(Enum):
     """Rare and small rounds, which leave the link of a second worker to its download of the model."""
 
 
-class _ArrayCopy(NamedTuple):
-    source: Floats
-    target: Floats
-
-
 class SyncAggregator(Aggregator):
     """The server's replica and the synchronous rounds that update it.
 
@@ -116,7 +110,7 @@ class SyncAggregator(Aggregator):
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self.rows = RowIndex(layout)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
-        self._copies: list[list[_ArrayCopy]] = []  # The arrays of each copy in progress.
+        self._copies: list[list[tuple[Floats, Floats]]] = []  # The sources and targets of each copy in progress.
 
     def _allocate_vector(self) -> Floats:
         """Return a zero for each parameter, in a file if the memory policy asks for that and the disk has space."""
@@ -194,7 +188,7 @@ class SyncAggregator(Aggregator):
             )
         self.set_open_round(accumulator, now)
         first_opened_s = self.barrier.timing.first_opened_s if reopened and self.barrier is not None else now
-        reference_bytes = min(self._recent_round_bytes, default=payload_size(self.tuner.wire_dtype, self.tuner.count))
+        reference_bytes = min(self._recent_round_bytes, default=self.tuner.round_bytes)
         timing = RoundTiming(first_opened_s, self.pause_end_s, size_ratio=_round_bytes(plan) / reference_bytes)
         self.barrier = RoundBarrier(accumulator, timing, self.limits, self.members, self.disconnected, self.is_idle)
 
@@ -449,10 +443,10 @@ class SyncAggregator(Aggregator):
         """
         replica, residual = self.replica, self.residual
         vector_out = np.empty_like(replica.vector) if vector_out is None else vector_out
-        arrays = [_ArrayCopy(replica.vector, vector_out)]
+        arrays = [(replica.vector, vector_out)]
         if residual is not None:
             residual_out = np.empty_like(residual) if residual_out is None else residual_out
-            arrays.append(_ArrayCopy(residual, residual_out))
+            arrays.append((residual, residual_out))
         self._copies.append(arrays)  # Commits also update the blocks that are already copied.
         try:
             for start in range(0, replica.vector.size, self.limits.sizes.checkpoint_block_size):
