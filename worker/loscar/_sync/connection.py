@@ -189,11 +189,6 @@ class Connection:
         self._on_failure = on_failure
         self._task = asyncio.run_coroutine_threadsafe(run(), self._loop)
 
-    @property
-    def ended(self) -> bool:
-        """Whether the connection has ended permanently, normally or with an error."""
-        return self._task is not None and self._task.done()
-
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` on the I/O thread. If it fails, the worker leaves the run."""
         self._loop.call_soon_threadsafe(self._run_callback, callback)
