@@ -82,7 +82,7 @@ COMMAND_GROUPS = {
             examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --split-work",),
         ),
         "plan": Command(
-            "estimate speedup, bandwidth and memory",
+            "estimate bandwidth and memory",
             main_options=("--params", "--step-time", "--workers", "--slowdown", "--link"),
             examples=("loscar plan --params 124M --step-time 500ms --link rtt=50ms,rate=20mbit",),
             arguments="--params N --step-time TIME [OPTIONS]",

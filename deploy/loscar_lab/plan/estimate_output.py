@@ -17,7 +17,6 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.units import format_bytes, format_duration, format_rate
 from loscar_lab.plan.run_estimator import DAY_S, RunEstimate
-from loscar_lab.speedup import describe_expected
 
 
 def round_timeout_s(plan: RunEstimate) -> float | None:
@@ -49,15 +48,12 @@ def build_commands(plan: RunEstimate, emulation: Sequence[str]) -> dict[str, str
 def plan_to_json(plan: RunEstimate, emulation: Sequence[str]) -> dict[str, Any]:
     """Return the estimate as a dictionary. Times are in seconds and sizes in bytes. Lists are per worker."""
     scenario = plan.scenario
-    speedup_low, speedup_high = plan.speedup
     profiles = plan.profiles_by_slot
     server_in, server_out = plan.server_bytes_per_day
     worker_memory, server_memory = plan.memory()
     return {
         "params": scenario.num_parameters,
         "workers": scenario.workers,
-        "speedup_low": speedup_low,
-        "speedup_high": speedup_high,
         "coordinates": plan.coordinates,
         "density": plan.coordinates / scenario.num_parameters,
         "wire_dtype": plan.wire_dtype.value,
@@ -114,7 +110,6 @@ def _table(plan: RunEstimate) -> Table:
     table.add_column()
     row = table.add_row
 
-    row("expected speedup", describe_expected(*plan.speedup))
     density = plan.coordinates / plan.scenario.num_parameters
     selection = resolve_selection(config, plan.scenario.num_parameters, TransferSizes())
     row("density", f"{density:.4g} by {selection.value}: {plan.coordinates:,} coordinates per round")

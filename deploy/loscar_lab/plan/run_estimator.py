@@ -29,7 +29,6 @@ from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan, SimulationResult
 from loscar_lab.simulator.simulator import Simulation
-from loscar_lab.speedup import expected_speedup
 
 
 class Traffic(NamedTuple):
@@ -202,25 +201,6 @@ class RunEstimate:
     def steps_per_coordinate(self) -> float:
         """Steps of the fastest group between two averages of the same coordinate."""
         return self.rounds_per_coordinate * max(c.steps for c in self.synchronous_profiles)
-
-    @property
-    def speedup(self) -> tuple[float, float]:
-        """Lowest and highest expected speedup over the fastest machine. Stragglers count only for the highest."""
-        all_speeds, synchronous_speeds = [], []
-        for group, profile in zip(self.scenario.groups, self.profiles, strict=True):
-            speeds = [(1 - profile.idle_fraction) / group.step_s] * group.count
-            all_speeds += speeds
-            if not profile.is_straggler:
-                synchronous_speeds += speeds
-        fastest = max(all_speeds)
-        # Waiting for the link, as blocking rounds do, is a loss against a machine that trains alone.
-        busy = fastest * min(group.step_s for group in self.scenario.groups)
-        if fastest not in synchronous_speeds:
-            synchronous_speeds = [fastest]
-        splits_work = self.scenario.config.split_work
-        low, _ = expected_speedup(synchronous_speeds, self.steps_per_coordinate, splits_work=splits_work)
-        _, high = expected_speedup(all_speeds, self.steps_per_coordinate, splits_work=splits_work)
-        return busy * low, busy * high
 
     @property
     def profiles_by_slot(self) -> list[RoundProfile]:

@@ -14,8 +14,6 @@ import pytest
 from paths import ROOT
 from processes import Processes
 
-from benchmarks import figures
-from benchmarks.speedup import speedup
 from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
@@ -45,7 +43,6 @@ from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.simulator.worker_state import SimulatedWorker
-from loscar_lab.speedup import expected_speedup
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
 
 MODEL = ["plan", "--params", "124e6", "--step-time", "350ms", "--link", "4g", "--workers", "8"]
@@ -91,44 +88,6 @@ def test_server_link_is_shared_among_workers(capsys: pytest.CaptureFixture[str])
     assert 20 < shared["server_bytes_in_per_day"] * 8e-6 / 86_400 < 50
 
 
-@pytest.mark.parametrize(
-    ("flags", "expected"),
-    [
-        ("--workers 4 --link rtt=50ms,rate=100mbit", r"\d\.\d× to \d\.\d× over the fastest machine alone"),
-        ("--workers 2 --slowdown 1,10 --link rtt=50ms,rate=100mbit", "none"),
-        ("--workers 4 --link rtt=50ms,rate=1mbit", "none"),
-    ],
-    ids=["equal machines", "a slow second machine", "slow links"],
-)
-@pytest.mark.slow
-def test_expected_speedup_is_range_or_none(flags: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["plan", "--params", "124M", "--step-time", "200ms", *flags.split()]) == 0
-    assert re.match(f"expected speedup +{expected}", capsys.readouterr().out)
-
-
-def test_expected_speedup_contains_measured_speedups() -> None:
-    for name, measured in figures.load("speedup")["speedups"].items():
-        setup = speedup.SETUPS[name]
-        if len(setup.speeds) > 1 and setup.mbit == speedup.DEFAULT_MBIT:
-            low, high = expected_speedup(setup.speeds, splits_work=False)
-            assert low <= measured <= high, name
-
-
-@pytest.mark.parametrize(
-    ("workload", "setup", "slowdown", "mbit"),
-    [("lora", "equal", "1", 20), ("lora", "half", "1,2", 20), ("full", "equal", "1", 100)],
-)
-def test_plan_predicts_the_recorded_fine_tuning_runs(
-    workload: str, setup: str, slowdown: str, mbit: int, capsys: pytest.CaptureFixture[str]
-) -> None:
-    result = figures.load("headline")
-    alone = next(run for run in result["runs"] if (run["workload"], run["setup"]) == (workload, "alone"))
-    flags = ["--params", str(alone["parameters"]), "--step-time", f"{alone['step_s']}s", "--workers", "2"]
-    assert main(["plan", *flags, "--slowdown", slowdown, "--link", f"rtt=50ms,rate={mbit}mbit", "--json"]) == 0
-    plan = json.loads(capsys.readouterr().out)
-    assert plan["speedup_low"] <= result["cases"][f"{workload} {setup}"]["speedup"] <= plan["speedup_high"]
-
-
 @pytest.mark.slow
 def test_plan_for_many_machines_on_a_slow_link_counts_their_real_steps() -> None:
     group = WorkerGroup(0.2, LinkSpec.parse("rtt=50ms,rate=1mbit"), 64)
@@ -147,13 +106,11 @@ def test_plan_of_split_work_has_shorter_steps_and_longer_sweeps(step_s: float) -
 
 @pytest.mark.usefixtures("short_tuning")
 @pytest.mark.parametrize("mode", [[], ["--no-split-work"]], ids=["split work", "own pace"])
-def test_speedup_and_launch_command_describe_the_same_mode(mode: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """Two machines that split a script's work cannot be twice as fast, but the outer step can reach a loss sooner."""
+def test_launch_command_has_the_planned_mode(mode: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", "--params", "8000", "--step-time", "50ms", "--workers", "2", "--json", *mode]) == 0
     plan = json.loads(capsys.readouterr().out)
     launch = build_parser().parse_args(shlex.split(plan["commands"]["launch"])[1:])
     assert launch.no_split_work == bool(mode)
-    assert (plan["speedup_high"] > 2) == launch.no_split_work
 
 
 @pytest.mark.usefixtures("short_tuning")
@@ -296,7 +253,7 @@ def test_json_output_and_commands_match_plan(capsys: pytest.CaptureFixture[str])
 def test_table_is_followed_by_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*MODEL, "--params", "8000"]) == 0
     printed = capsys.readouterr().out
-    assert printed.startswith("expected speedup")
+    assert printed.startswith("density")
     assert re.findall(r"^    loscar (\w+) ", printed, re.MULTILINE) == ["run", "launch", "join"]
 
 
