@@ -33,12 +33,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server import effects as fx
-from loscar_proto.system.atomic_files import (
-    BestEffortWrites,
-    append_lines,
-    explain_write_error,
-    open_to_append,
-)
+from loscar_proto.system.atomic_files import BestEffortWrites, append_lines, explain_write_error
 from loscar_proto.system.log_rotation import rotate_if_large
 
 MAX_EVENT_LOG_BYTES = 64 << 20
@@ -55,7 +50,7 @@ class EventLog:
         self._max_bytes = max_bytes
         self._path = path
         with explain_write_error(f"--event-log {path}", ConfigError):
-            self._file = open_to_append(path)
+            self._file = path.open("ab", buffering=0)
         self._best_effort = BestEffortWrites(f"--event-log {path}")
         with self._best_effort:
             self._end_torn_line()

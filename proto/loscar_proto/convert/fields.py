@@ -85,15 +85,12 @@ def layout_to_pb(layout: Layout) -> pb.Layout:
 
 
 def layout_from_pb(message: pb.Layout) -> Layout:
-    def convert_specs(specs: Iterable[pb.TensorSpec]) -> tuple[TensorSpec, ...]:
-        return tuple(_tensor_spec_from_pb(spec) for spec in specs)
-
     groups = (message.parameters, message.buffers, message.frozen, message.non_persistent)
     check_at_most(sum(map(len, groups)), "number of tensors", MAX_TENSORS)
     check_at_most(sum(len(spec.aliases) for group in groups for spec in group), "number of aliases", MAX_TENSORS)
     check_at_most(len(message.metadata), "number of metadata entries", MAX_METADATA_ENTRIES)
     metadata = tuple((sanitize_text(entry.key), sanitize_text(entry.value)) for entry in message.metadata)
-    parameters, buffers, frozen, non_persistent = map(convert_specs, groups)
+    parameters, buffers, frozen, non_persistent = (tuple(map(_tensor_spec_from_pb, group)) for group in groups)
     return Layout(parameters, buffers, frozen, metadata, non_persistent, message.has_unsaved_state)
 
 
@@ -232,24 +229,15 @@ def snapshot_chunk_to_pb(chunk: m.SnapshotChunk) -> pb.SnapshotChunk:
 
 
 def snapshot_chunk_from_pb(message: pb.SnapshotChunk) -> m.SnapshotChunk:
-    return m.SnapshotChunk(
-        snapshot_kind_from_pb(message.kind), message.offset, message.total, message.values, message.deflated_size
-    )
-
-
-def snapshot_kind_from_pb(number: int) -> m.SnapshotKind:
     try:
-        return m.SnapshotKind(number)
+        kind = m.SnapshotKind(message.kind)
     except ValueError:
-        raise MalformedMessageError(f"unknown snapshot kind {number}") from None
+        raise MalformedMessageError(f"unknown snapshot kind {message.kind}") from None
+    return m.SnapshotChunk(kind, message.offset, message.total, message.values, message.deflated_size)
 
 
 def sync_interval_from_pb(ms: int) -> int:
     return check_at_most(ms, "sync interval in ms", int(1000 * MAX_ELAPSED_S))
-
-
-def _history_entry_from_pb(entry: pb.CommittedRound) -> HistoryEntry:
-    return HistoryEntry(position_from_pb(entry.position), plan_from_pb(entry.plan), entry.digest)
 
 
 def _check_elapsed(seconds: float) -> float:
@@ -272,7 +260,7 @@ def _bounded_list_reader(
 MIN_WORK_AMOUNT = 1e-6
 """A smaller amount of work, like one that is not finite, counts as unknown."""
 
-CONVERTER = DataclassConverter(
+CONVERTER: DataclassConverter = DataclassConverter(
     type_converters={
         Layout: (layout_to_pb, layout_from_pb),
         Position: (position_to_pb, position_from_pb),
@@ -286,9 +274,8 @@ CONVERTER = DataclassConverter(
     field_readers={
         **{
             name: partial(check_at_most, description=name)
-            for name in ("term", "members", "base_round", "residual_lost_round")
+            for name in ("term", "members", "base_round", "residual_lost_round", "generation", "generation_round")
         },
-        **{name: partial(check_at_most, description=name) for name in ("generation", "generation_round")},
         (m.SnapshotHeader, "steps"): partial(check_at_most, description="step count"),
         (m.CatchUp, "steps"): partial(check_at_most, description="step count"),
         (m.StopRun, "reason"): sanitize_text,
@@ -303,7 +290,9 @@ CONVERTER = DataclassConverter(
         (m.Welcome, "elapsed_s"): _check_elapsed,
         (m.OpenRound, "elapsed_s"): _check_elapsed,
         "stale": _bounded_list_reader(MAX_STALE_BLOCKS, lambda block: Block(block.start, block.stop), "stale blocks"),
-        "recent_rounds": _bounded_list_reader(MAX_RECENT_ROUNDS, _history_entry_from_pb, "committed rounds"),
+        "recent_rounds": _bounded_list_reader(
+            MAX_RECENT_ROUNDS, lambda entry: CONVERTER.from_pb(HistoryEntry, entry), "committed rounds"
+        ),
     },
     message_types={HistoryEntry: pb.CommittedRound},
 )

@@ -63,7 +63,7 @@ def decode_server_state(arrays: NamedArrays) -> SavedState:
     Raises:
         MalformedMessageError: The arrays are invalid or have another format version.
     """
-    residual = _get_floats(arrays, "residual") if "residual" in arrays else None
+    residual = _get_array(arrays, "residual") if "residual" in arrays else None
     return _state_from_pb(_parse_state_message(pb.SavedState, arrays), arrays, residual)
 
 
@@ -162,7 +162,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
 
 def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats | None) -> SavedState:
     header = CONVERTER.from_pb(SnapshotHeader, message.state)
-    replica = GlobalModelReplica.from_snapshot(header, _get_floats(arrays, "vector"), _get_floats(arrays, "buffers"))
+    replica = GlobalModelReplica.from_snapshot(header, _get_array(arrays, "vector"), _get_array(arrays, "buffers"))
     return SavedState(
         run_id=message.run_id,
         term=check_at_most(message.term, "term"),
@@ -220,11 +220,7 @@ def _parse_state_message(message_type: type[M], arrays: NamedArrays) -> M:
     return message
 
 
-def _get_floats(arrays: NamedArrays, name: str) -> Floats:
-    return _get_array(arrays, name, np.float32)
-
-
-def _get_array(arrays: NamedArrays, name: str, dtype: type[Any]) -> NDArray[Any]:
+def _get_array(arrays: NamedArrays, name: str, dtype: type[Any] = np.float32) -> NDArray[Any]:
     array = arrays.get(name)
     if array is None or array.dtype != dtype or array.ndim != 1:
         raise MalformedMessageError(f"the saved state lacks the 1-D {np.dtype(dtype)} array {name!r}")

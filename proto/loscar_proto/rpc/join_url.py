@@ -20,7 +20,7 @@ from pathlib import Path
 
 from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
 from loscar_proto.rpc.iroh_address import IROH_ADDRESS_PATTERN
-from loscar_proto.system.atomic_files import append_lines, open_atomic, open_to_append, write_atomic
+from loscar_proto.system.atomic_files import append_lines, open_atomic, write_atomic
 
 SCHEME = "loscar://"
 CERTIFICATE_HOSTNAME = "loscar"
@@ -152,7 +152,7 @@ class JoinUrlIssuer:
             raise ConfigError(f"join URL {name} has been revoked: choose another name")
         token = sign_token(self._secret, _check_name(name), expires_at)
         if not name.isdigit() and self._read_issued().get(name) != may_stop:
-            with open_to_append(self._directory / self.ISSUED_FILE) as file:
+            with (self._directory / self.ISSUED_FILE).open("ab", buffering=0) as file:
                 append_lines(file, f"{name} stop\n" if may_stop else f"{name}\n")
         addresses = (self._directory / self.ADDRESSES_FILE).read_text(encoding="utf-8")
         return f"{SCHEME}{addresses}/{self._fingerprint}.{token}"
@@ -202,7 +202,7 @@ class JoinUrlIssuer:
         if _check_name(name) not in (*valid, *revoked, _LOCAL_NAME):
             error = ConfigError(f"no join URL named {name} was issued in {self._directory}; nothing was revoked")
             raise error.with_hint(f"the names of the valid join URLs are {', '.join(valid)}")
-        with open_to_append(self._directory / self.REVOKED_FILE) as file:
+        with (self._directory / self.REVOKED_FILE).open("ab", buffering=0) as file:
             append_lines(file, f"{name}\n")
         self._write_url(self.URL_FILE, self.issue())  # Revoking the default URL makes another one the default.
 

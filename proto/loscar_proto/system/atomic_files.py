@@ -63,16 +63,11 @@ def write_json(path: Path, value: object) -> None:
     write_atomic(path, json.dumps(value, indent=2) + "\n")
 
 
-def open_to_append(path: Path) -> FileIO:
-    """Open a file for `append_lines`, creating it if necessary. Raises `OSError` on failure."""
-    return FileIO(path, "ab")
-
-
 def append_lines(file: FileIO, lines: str) -> None:
     """Append text to a file, and undo a partial write so that no incomplete line remains.
 
     Args:
-        file: Result of `open_to_append`. No other process may write to the file at the same time.
+        file: A file in the mode "ab". No other process may write to the file at the same time.
         lines: Complete lines, including their newlines.
 
     Raises:

@@ -8,7 +8,7 @@ import re
 import shutil
 from pathlib import Path
 
-from loscar_proto.system.atomic_files import append_lines, open_to_append, write_atomic
+from loscar_proto.system.atomic_files import append_lines, write_atomic
 
 MAX_FILE_BYTES = 16 << 20
 
@@ -44,7 +44,7 @@ def append_to_series(path: Path, lines: str, time_field: str, max_bytes: int = M
     Raises:
         OSError: The file cannot be written.
     """
-    with open_to_append(path) as file:
+    with path.open("ab", buffering=0) as file:
         append_lines(file, lines)
         size = os.fstat(file.fileno()).st_size
     if size > max_bytes:
