@@ -194,16 +194,16 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             await self.reject(context, MalformedMessageError(f"not a {message_type.DESCRIPTOR.name}: {error}"))
 
     @contextlib.asynccontextmanager
-    async def admit_member(self, context: Context) -> AsyncIterator[str]:
-        """Admit a worker's stream and yield its host, or reject it if the join rate or host limit is exceeded."""
+    async def admit_member(self, context: Context) -> AsyncIterator[None]:
+        """Admit a worker's stream, or reject it if the join rate or host limit is exceeded."""
         now = time.monotonic()
         while self._recent_joins and now - self._recent_joins[0] > 1.0:
             self._recent_joins.popleft()
         if len(self._recent_joins) >= self.limits.joins_per_second:
             await self.reject(context, RejectedError(f"more than {self.limits.joins_per_second} joins per second"))
-        async with self._admit_stream(context) as host:
+        async with self._admit_stream(context):
             self._recent_joins.append(now)
-            yield host
+            yield
 
     @contextlib.asynccontextmanager
     async def admit_fetch(self, context: Context) -> AsyncIterator[None]:
@@ -218,7 +218,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 self.num_fetches -= 1
 
     @contextlib.asynccontextmanager
-    async def _admit_stream(self, context: Context) -> AsyncIterator[str]:
+    async def _admit_stream(self, context: Context) -> AsyncIterator[None]:
         self._mark_authenticated(context)
         host = self._host_of(peer_address(context))
         # Behind a proxy or NAT, all workers have the same host. Only --max-workers limits their number.
@@ -228,7 +228,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         try:
             # Send the metadata now. If it went with the first message, a blocked write would also block the status.
             await context.send_initial_metadata(())
-            yield host
+            yield
         finally:
             self._streams_by_host[host] -= 1
             if not self._streams_by_host[host]:

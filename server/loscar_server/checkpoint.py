@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from loscar_core.compression.checksum import crc32
-from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
@@ -63,8 +63,6 @@ class CheckpointStore:
     """
 
     def __init__(self, directory: Path, max_checkpoints: int = DEFAULT_MAX_CHECKPOINTS) -> None:
-        if max_checkpoints < 1:
-            raise ConfigError(f"--keep-checkpoints must be at least 1, got {max_checkpoints}")
         self.directory = directory
         self.max_checkpoints = max_checkpoints
         self._last_intact: Path | None = None  # Newest checkpoint that this process has written or read.
@@ -73,18 +71,15 @@ class CheckpointStore:
             self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
             raise ConfigError(f"checkpoints in {directory}: {error.strerror or error}") from None
-        self._take_lock()
+        try:
+            lock_exclusively(self._lock)
+        except OSError:
+            self.close()
+            raise ConfigError(f"checkpoints in {directory}: another server uses this directory") from None
         # Remove the temporary files of a process that was killed while writing.
         for temp_path in (*directory.glob("state-*.part"), directory / f"{LATEST_FILE}.part"):
             with contextlib.suppress(OSError):
                 temp_path.unlink()
-
-    def _take_lock(self) -> None:
-        try:
-            lock_exclusively(self._lock)
-        except OSError:
-            os.close(self._lock)
-            raise ConfigError(f"checkpoints in {self.directory}: another server uses this directory") from None
 
     @property
     def run_name(self) -> str | None:
@@ -96,12 +91,15 @@ class CheckpointStore:
         """Record the run's name, so that `--resume` can find the run even before its first checkpoint.
 
         Raises:
-            OSError: The name cannot be written.
+            ResourceError: The name cannot be written. A supervisor may succeed by restarting the process.
         """
-        if run_name != self.run_name:
-            os.ftruncate(self._lock, 0)
-            os.lseek(self._lock, 0, os.SEEK_SET)
-            os.write(self._lock, run_name.encode())
+        try:
+            if run_name != self.run_name:
+                os.ftruncate(self._lock, 0)
+                os.lseek(self._lock, 0, os.SEEK_SET)
+                os.write(self._lock, run_name.encode())
+        except OSError as error:
+            raise ResourceError(f"checkpoints in {self.directory}: {error.strerror or error}") from None
 
     def close(self) -> None:
         """Release the directory for another server."""
@@ -133,15 +131,17 @@ class CheckpointStore:
     def _write_file(self, state: SavedState) -> Path:
         arrays = encode_server_state(state)
         path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
-        self._write_making_space(path, _encode_header(arrays), arrays)
+        self._write_making_space(path, arrays)
         sync_directory(self.directory)
         self._last_intact = path
         with contextlib.suppress(OSError):  # An outdated record only names an older checkpoint.
             write_json(self.directory / LATEST_FILE, {"name": path.name, "generation": state.config.generation})
         return path
 
-    def _write_making_space(self, path: Path, header: bytes, arrays: NamedArrays) -> None:
+    def _write_making_space(self, path: Path, arrays: NamedArrays) -> None:
         """Write a checkpoint. While the disk is full, delete the oldest checkpoint other than the last intact one."""
+        specs = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
+        header = encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays))})
         while True:
             try:
                 with open_atomic(path) as file:
@@ -282,13 +282,8 @@ def _term_and_round(path: Path) -> tuple[int, int]:
     return int(match[1]), int(match[2])
 
 
-def _checksums(arrays: dict[str, NDArray[Any]]) -> dict[str, int]:
+def _checksums(arrays: NamedArrays) -> dict[str, int]:
     return {name: crc32(as_bytes(values)) for name, values in arrays.items()}
-
-
-def _encode_header(arrays: dict[str, NDArray[Any]]) -> bytes:
-    specs = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
-    return encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays))})
 
 
 def map_safetensors(path: Path) -> tuple[dict[str, str], dict[str, Any], NDArray[np.uint8]]:

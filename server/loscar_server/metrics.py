@@ -154,14 +154,11 @@ def _member_metrics(status: RunStatus) -> Iterator[Metric]:
     yield states
     for name in numeric_fields(MemberStatus()):
         values = [value for member in status.members if (value := getattr(member, name)) is not None]
+        suffix, text = _metric_name(name), _MEMBER_FIELD_HELP[name]
         mean = sum(values) / len(values) if values else math.nan
         largest = max(values, default=math.nan)
-        yield GaugeMetricFamily(
-            f"loscar_server_mean_{_metric_name(name)}", f"Mean over all workers: {_MEMBER_FIELD_HELP[name]}", mean
-        )
-        yield GaugeMetricFamily(
-            f"loscar_server_max_{_metric_name(name)}", f"Maximum over all workers: {_MEMBER_FIELD_HELP[name]}", largest
-        )
+        yield GaugeMetricFamily(f"loscar_server_mean_{suffix}", f"Mean over all workers: {text}", mean)
+        yield GaugeMetricFamily(f"loscar_server_max_{suffix}", f"Maximum over all workers: {text}", largest)
 
 
 def _departure_and_rejection_metrics(status: RunStatus) -> Iterator[Metric]:

@@ -28,7 +28,6 @@ from loscar_core.server import effects as fx
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import config_to_dict
-from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.address import check_port_free, format_address, local_host, parse_address
 from loscar_proto.rpc.auth import check_server_security
 from loscar_proto.rpc.channel import SERVER_OPTIONS, SERVICE_NAME, add_port
@@ -91,14 +90,6 @@ def _make_machine(options: ServerOptions, run_name: str, saved: SavedState | Non
     return ServerStateMachine(config, limits, run_id, time.monotonic(), saved)
 
 
-def _claim_directory(store: CheckpointStore, run_name: str) -> None:
-    try:
-        store.set_run_name(run_name)
-    except OSError as error:
-        # This is not a ConfigError, because a supervisor may succeed by restarting the process.
-        raise ResourceError(f"checkpoints in {store.directory}: {error.strerror or error}") from None
-
-
 class ServerProcess:
     """A parameter server that runs on the caller's event loop: call `start`, `wait_finished` and `close`.
 
@@ -124,7 +115,7 @@ class ServerProcess:
             run_name, saved = load_start_state(store, options)
             machine = _make_machine(options, run_name, saved)
             if store is not None:
-                _claim_directory(store, machine.run_name)
+                store.set_run_name(machine.run_name)
         except BaseException:
             if store is not None:
                 store.close()
@@ -188,7 +179,6 @@ class ServerProcess:
         health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
         names = (SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
-        assert pb.DESCRIPTOR.services_by_name["ParameterServer"].full_name == SERVICE_NAME
         try:
             bound_port = add_port(server, format_address(host, port), self._options.security)
         except RuntimeError:
@@ -362,7 +352,7 @@ async def serve(
         linger_task = asyncio.create_task(exit_requested.wait())
         await asyncio.wait({linger_task, pause_task}, timeout=options.linger_s, return_when=asyncio.FIRST_COMPLETED)
         linger_task.cancel()
-        delivery_task = asyncio.create_task(_wait_for_clients(process.service, linger_skipped=exit_requested.is_set()))
+        delivery_task = asyncio.create_task(process.service.wait_for_clients(linger_skipped=exit_requested.is_set()))
         await asyncio.wait({delivery_task, pause_task}, return_when=asyncio.FIRST_COMPLETED)
         delivery_task.cancel()
     finally:
@@ -371,14 +361,3 @@ async def serve(
         await process.close()
     process.check_saved("the final model")
     return False
-
-
-async def _wait_for_clients(service: ParameterService, *, linger_skipped: bool) -> None:
-    """Wait until workers and downloading clients have received the final model.
-
-    If the linger period was cut short, also give monitoring clients time to see that the run has finished.
-    """
-    await service.wait_for_final_model_delivery()
-    if linger_skipped:
-        await service.wait_for_status_clients()
-    await service.wait_for_fetches()

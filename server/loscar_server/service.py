@@ -119,11 +119,6 @@ class ParameterService:
         self._finished_s = -math.inf
         self._kernel_loader = threading.Thread(target=load_kernels, name="load kernels")
 
-    @property
-    def phase(self) -> ServerPhase:
-        """Phase of the run, which is reported as running until the final checkpoint has been written."""
-        return ServerPhase.RUNNING if self._final_save.is_saving else self.machine.phase
-
     # --- streams --------------------------------------------------------------------------------------------
 
     async def handle_train_stream(self, _: AsyncIterator[bytes], context: Context) -> None:
@@ -266,8 +261,6 @@ class ParameterService:
             case fx.SteppedDown(detail):
                 self.step_down_reason = detail
                 self.finished.set()
-            case _:
-                pass
         self._on_effect(effect)
 
     def _load_kernels_if_worthwhile(self) -> None:
@@ -295,12 +288,8 @@ class ParameterService:
                 self._drop_revoked()
                 self._downloads.release_abandoned()
             wakeup_s = self.machine.next_wakeup()
-            sleep_s = (
-                MAX_TICK_INTERVAL_S
-                if wakeup_s is None
-                else min(MAX_TICK_INTERVAL_S, max(0.001, wakeup_s - self.clock()))
-            )
-            await asyncio.sleep(sleep_s)
+            remaining_s = math.inf if wakeup_s is None else wakeup_s - self.clock()
+            await asyncio.sleep(min(MAX_TICK_INTERVAL_S, max(0.001, remaining_s)))
 
     def _drop_stalled(self, now: float) -> None:
         """Close the streams of peers that have stopped reading, even if they are still sending."""
@@ -325,23 +314,21 @@ class ParameterService:
         await self._final_save.wait()
         await self.streams.wait_until_empty(GOODBYE_FLUSH_TIMEOUT_S)
 
-    async def wait_for_final_model_delivery(self) -> None:
-        """Wait until every worker has received the final model or has disconnected."""
+    async def wait_for_clients(self, *, linger_skipped: bool) -> None:
+        """Wait until workers and downloading clients have received the final model or have disconnected.
+
+        If the linger period was cut short, clients that poll the status get one polling interval to see the run's end.
+        """
         while not self.machine.all_workers_synced:
             await self.streams.wait_until_empty(DELIVERY_POLL_INTERVAL_S)
-
-    async def wait_for_fetches(self) -> None:
-        """Wait for model downloads in progress, which can take longer than `--linger` for a large model."""
+        if linger_skipped and self.clock() < self._last_status_call_s + MAX_STATUS_POLL_INTERVAL_S:
+            await asyncio.sleep(max(0.0, self._finished_s + MAX_STATUS_POLL_INTERVAL_S - self.clock()))
+        # The download of a large model can take longer than `--linger`.
         if self._downloads.is_busy:
             log.info("waiting for model downloads to finish")
         deadline_s = self.clock() + MAX_FETCH_WAIT_S
         while self._downloads.is_busy and self.clock() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
-
-    async def wait_for_status_clients(self) -> None:
-        """If a client is polling the status, wait until it has had one polling interval to see the run's end."""
-        if self.clock() < self._last_status_call_s + MAX_STATUS_POLL_INTERVAL_S:
-            await asyncio.sleep(max(0.0, self._finished_s + MAX_STATUS_POLL_INTERVAL_S - self.clock()))
 
     # --- other calls ----------------------------------------------------------------------------------------
 
@@ -361,7 +348,8 @@ class ParameterService:
             bytes_in=self.streams.bytes_in,
             bytes_out=self.streams.bytes_out,
             first_round=self.first_round,
-            phase=self.phase.value,
+            # The run is reported as running until its final checkpoint has been written.
+            phase=(ServerPhase.RUNNING if self._final_save.is_saving else self.machine.phase).value,
             rejections=self.admission.rejections.status(now),
         )
         if (tunnels := self.admission.tunnels) is None:

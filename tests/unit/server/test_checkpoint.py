@@ -347,8 +347,6 @@ def test_unusable_directory_or_limit_is_rejected(tmp_path: Path) -> None:
         CheckpointStore(tmp_path / "file")
     with pytest.raises(ConfigError, match=r"checkpoints in .*: Not a directory"):
         CheckpointStore(tmp_path / "file" / "below")
-    with pytest.raises(ConfigError, match="at least 1"):
-        CheckpointStore(tmp_path / "folder", max_checkpoints=0)
 
 
 WRITER = """
