@@ -23,6 +23,7 @@ from loscar_cli.completion import PrintCompletion
 from loscar_cli.help import CommandParser, MainParser
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
+from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_proto.system import require_unix
 
@@ -32,7 +33,8 @@ log = logging.getLogger("loscar")
 def build_parser(command: str | None = None) -> ArgumentParser:
     """Build the argument parser. If `command` is given, only that command's options are added, which is faster."""
     parser = MainParser(prog="loscar", description="Train one PyTorch model on several machines over slow networks.")
-    parser.add_argument("--version", action="version", version=_version())
+    version = f"loscar {metadata.version('loscar')} (protocol {PROTOCOL_VERSION})"
+    parser.add_argument("--version", action="version", version=version)
     completion = "print a completion script for this shell and exit"
     parser.add_argument("--print-completion", action=PrintCompletion, const=build_parser, help=completion)
     commands = parser.add_subparsers(prog="loscar", metavar="COMMAND", required=True, parser_class=CommandParser)
@@ -47,12 +49,6 @@ def build_parser(command: str | None = None) -> ArgumentParser:
             subparser.add_argument("--exit-with-parent", action="store_true", help=argparse.SUPPRESS)
             module.add_arguments(subparser)
     return parser
-
-
-def _version() -> str:
-    from loscar_core import PROTOCOL_VERSION
-
-    return f"loscar {metadata.version('loscar')} (protocol {PROTOCOL_VERSION})"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -81,7 +77,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except LoscarError as error:
         if error.hint == ConfigError.hint and str(error).startswith("--"):
             error.with_hint(f"correct this option; `loscar {argv[0]} --help-all` describes it")
-        return _report(error)
+        log_format.report_error(error)
+        return error.exit_code
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
@@ -91,9 +88,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
         log.debug("operating system error", exc_info=error)
         discard_stdout()
         prefix = f"{error.filename}: " if error.filename else ""
-        return _report(ResourceError(f"{prefix}{error.strerror or error}"))
-
-
-def _report(error: LoscarError) -> int:
-    log_format.report_error(error)
-    return error.exit_code
+        log_format.report_error(ResourceError(f"{prefix}{error.strerror or error}"))
+        return ResourceError.exit_code

@@ -19,7 +19,7 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from loscar_cli.log_format import LOG_FORMATS
 from loscar_core.backports import tomllib
@@ -31,9 +31,8 @@ from loscar_proto.system.files import read_user_text
 if TYPE_CHECKING:
     from loscar_core.protocol.config import RunConfig
     from loscar_core.server.config import ServerLimits
-    from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity
+    from loscar_proto.rpc.auth import ClientSecurity
 
-E = TypeVar("E", bound=Enum)
 Group: TypeAlias = argparse._ActionsContainer
 
 
@@ -82,16 +81,6 @@ def parse_float(option: str, text: str) -> float:
     if not math.isfinite(value):
         raise ConfigError(f"{option} must be a finite number, got {text!r}")
     return value
-
-
-def parse_steps_or_auto(option: str, text: str | None) -> int | None:
-    """Parse a number of steps. Return None for "auto" or a missing value."""
-    if text is None or text == "auto":
-        return None
-    try:
-        return parse_int(option, text)
-    except ConfigError:
-        raise ConfigError(f"{option} must be a number of steps or auto, got {text!r}") from None
 
 
 def split_per_worker(option: str, text: str, count: int) -> list[str]:
@@ -170,7 +159,10 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
     if spec.allows_auto and text == "auto":
         return text if str in types else None
     if spec.allows_auto and int in types:
-        return parse_steps_or_auto(flag, text)
+        try:
+            return parse_int(flag, text)
+        except ConfigError:
+            raise ConfigError(f"{flag} must be a number of steps or auto, got {text!r}") from None
     if spec.parse is not None:
         try:
             return spec.parse(text)
@@ -188,7 +180,13 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
         if not spec.allows(value):
             raise ConfigError(f"{flag} must be in {spec.bounds}, got {text}")
         return value
-    return reject_empty(flag, text) if types[-1] is str else parse_enum(types[0], flag, text)
+    if types[-1] is str:
+        return reject_empty(flag, text)
+    try:
+        return types[0](text)  # Only enums are left.
+    except ValueError:
+        choices = ", ".join(str(member.value) for member in types[0])
+        raise ConfigError(f"{flag} must be one of {choices}, got {text!r}") from None
 
 
 @cache
@@ -440,15 +438,6 @@ def read_run_config(args: Namespace) -> RunConfig:
     return RunConfig(**{**adapted, "rounds": values["rounds"]})
 
 
-def parse_enum(cls: type[E], option: str, text: str) -> E:
-    """Return the member of enum `cls` whose value is `text`. The error for an unknown value lists the choices."""
-    try:
-        return cls(text)
-    except ValueError:
-        choices = ", ".join(str(member.value) for member in cls)
-        raise ConfigError(f"{option} must be one of {choices}, got {text!r}") from None
-
-
 def read_server_limits(args: Namespace) -> ServerLimits:
     """Build the server's limits, including the heartbeat interval that follows from the options."""
     from loscar_core.server.config import ServerLimits
@@ -481,9 +470,3 @@ def read_client_security(args: Namespace) -> ClientSecurity:
     from loscar_proto.rpc.auth import ClientSecurity
 
     return ClientSecurity(read_token(args), args.tls_ca, args.insecure)
-
-
-def read_server_security(args: Namespace) -> ServerSecurity:
-    from loscar_proto.rpc.auth import ServerSecurity
-
-    return ServerSecurity(read_token(args), args.tls_cert, args.tls_key, args.insecure)

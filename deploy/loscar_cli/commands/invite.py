@@ -9,7 +9,7 @@ from pathlib import Path
 
 from loscar_cli import options
 from loscar_cli.strict_json import print_json
-from loscar_cli.tls.clock_check import require_plausible_clock
+from loscar_cli.tls.clock_check import detect_wrong_clock
 from loscar_core.errors import ConfigError
 from loscar_core.options import DEFAULT_PORT
 
@@ -40,7 +40,8 @@ def run(args: Namespace) -> int:
 
     expires = 0
     if args.expires is not None:
-        require_plausible_clock("the join URL")
+        if (problem := detect_wrong_clock()) is not None:
+            raise ConfigError(f"{problem}: the join URL would already be expired").with_hint("set the clock first")
         expires = int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
     directory = args.directory or (LAUNCH_DIR if LAUNCH_DIR.is_dir() else default_state_dir(DEFAULT_PORT))
     _wait_for_server(directory)

@@ -17,6 +17,7 @@ from loscar_cli.tls.clock_check import detect_wrong_clock
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.server.config import ServerLimits
+from loscar_proto.rpc.auth import ServerSecurity
 from loscar_server.config import ServerOptions, StreamLimits
 
 log = logging.getLogger("loscar")
@@ -79,7 +80,7 @@ def run(args: Namespace) -> int:
         config=config,
         explicit_options=frozenset(options.explicit_options(RunConfig, args)),
         limits=options.read_server_limits(args),
-        security=options.read_server_security(args),
+        security=ServerSecurity(options.read_token(args), args.tls_cert, args.tls_key, args.insecure),
         stream_limits=StreamLimits(**options.read_dataclass_options(StreamLimits, args)),
     )
     if server.resume and server.checkpoint_dir is None:
@@ -122,7 +123,7 @@ def run(args: Namespace) -> int:
                 info["metrics"] = endpoint.address
             if dashboard is not None:
                 earlier = () if run_writer is None else run_writer.read_earlier_statuses(info["run_id"])
-                dashboard.watch(process.service, asyncio.get_running_loop(), StatusHistory(earlier))
+                dashboard.watch(process.service, StatusHistory(earlier))
                 info["dashboard"] = dashboard.url
             log_format.set_context(run=process.service.machine.run_name, run_id=info["run_id"])
             issuer = server.security.token

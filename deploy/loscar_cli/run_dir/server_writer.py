@@ -27,7 +27,7 @@ MAX_FINAL_EVALUATION_S = 3600.0
 
 
 class ServerRunWriter:
-    """Writes the run directory while the server runs.
+    """Writes the run directory while the server runs: call `start`, and then `finish`.
 
     Args:
         args: Parsed command line. If `--output` contains an unfinished run, its files are continued.
@@ -43,9 +43,7 @@ class ServerRunWriter:
             os.truncate(self._run_dir.metrics, self._run_dir.metrics.read_bytes().rfind(b"\n") + 1)
         self._best_effort = BestEffortWrites(str(self._run_dir.metrics))
         self._trackers = open_trackers(args.report_to or (), self._run_dir.path, load_options(self._run_dir.path))
-        self._service: ParameterService | None = None
         self._last_status = RunStatus()
-        self._task: asyncio.Task[None] | None = None
 
     def read_earlier_statuses(self, run_id: str) -> list[RunStatus]:
         """Return what earlier servers have recorded of the run `run_id`, or nothing if the file is damaged."""
@@ -66,8 +64,6 @@ class ServerRunWriter:
         Raises:
             OSError, ResourceError: If the model or the summary cannot be written.
         """
-        if self._task is None or self._service is None:
-            return
         if paused:
             self._task.cancel()
         try:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
+from loscar_cli.commands import invite
 from loscar_cli.tls.certificates import create_self_signed_certificate
-from loscar_cli.tls.clock_check import detect_wrong_clock, require_plausible_clock
+from loscar_cli.tls.clock_check import detect_wrong_clock
 from loscar_core.errors import ConfigError
 
 
@@ -24,4 +26,4 @@ def test_clock_that_starts_in_1970_is_detected(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("time.time", lambda: 60.0)
     assert detect_wrong_clock() == "this machine's clock says 1970-01-01"
     with pytest.raises(ConfigError, match="clock says 1970-01-01: the join URL would already be expired"):
-        require_plausible_clock("the join URL")
+        invite.run(Namespace(expires="1d"))

@@ -86,7 +86,7 @@ def serve_dashboard(security: ServerSecurity | None = None) -> Iterator[tuple[st
 
         async def live() -> None:
             dashboard.watch(
-                ServerProcess(ServerOptions(run_name="shown-run", security=security)).service, loop, StatusHistory()
+                ServerProcess(ServerOptions(run_name="shown-run", security=security)).service, StatusHistory()
             )
             await asyncio.Event().wait()
 

@@ -61,9 +61,9 @@ class Dashboard:
         address = advertised_addresses(format_address(host, self.socket.getsockname()[1]), None)
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
-    def watch(self, service: ParameterService, loop: asyncio.AbstractEventLoop, history: StatusHistory) -> None:
-        """Start a task on `loop`, which runs `service`, that extends and serves `history` until the loop stops."""
-        self._serving = loop.create_task(self._serve(service, history), name="dashboard")
+    def watch(self, service: ParameterService, history: StatusHistory) -> None:
+        """Start a task on the event loop of `service` that extends and serves `history` until the loop stops."""
+        self._serving = asyncio.create_task(self._serve(service, history), name="dashboard")
         self._serving.add_done_callback(_log_failure)
 
     async def _serve(self, service: ParameterService, history: StatusHistory) -> None:

@@ -76,11 +76,9 @@
       state.instance = reply.instance;
       lastReplyMs = Date.now();
       if (token) sessionStorage.setItem("loscar-token", token);
-      if (reply.run) {
-        const newEvents = applyUpdate(reply);
-        show();
-        if (newEvents) announce(newEvents);
-      }
+      const newEvents = applyUpdate(reply);
+      show();
+      if (newEvents) announce(...newEvents.map((e) => e.text));
       setConnectionStatus(reducedMotion.matches ? "live, every 5 s" : "live, every second", false);
     } catch (error) {
       if (paused) return;
@@ -92,8 +90,8 @@
 
   function setConnectionStatus(text, bad) {
     const line = $("connection");
-    if (bad && !line.classList.contains("bad")) announceText(text);
-    if (!bad && line.classList.contains("bad")) announceText("The server is responding again.");
+    if (bad && !line.classList.contains("bad")) announce(text);
+    if (!bad && line.classList.contains("bad")) announce("The server is responding again.");
     line.className = bad ? "bad" : "muted";
     setText(line, text);
   }
@@ -157,13 +155,8 @@
   const pendingAnnouncements = [];
   let quietUntil = 0;
 
-  function announce(events) {
-    pendingAnnouncements.push(...events.map((e) => e.text));
-    flushAnnouncements();
-  }
-
-  function announceText(text) {
-    pendingAnnouncements.push(text);
+  function announce(...texts) {
+    pendingAnnouncements.push(...texts);
     flushAnnouncements();
   }
 
