@@ -176,7 +176,7 @@ def valley(task: Problem, model: nn.Module, points: list[Vector]) -> float | Non
         original.inputs[:LANDSCAPE_SAMPLES], original.targets[:LANDSCAPE_SAMPLES], task.test.transform
     )
     try:
-        return LossLandscape(task, model, points).measure_valley_width().mean_width
+        return LossLandscape(task, model, points).measure_valley_width().mean_valley
     finally:
         task.train = original
 

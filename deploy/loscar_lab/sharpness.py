@@ -23,7 +23,7 @@ from loscar.tasks.base import Task
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.errors import DataMissingError
 
-DEFAULT_LOSS_GROWTH_FACTOR = 2.0
+LOSS_GROWTH_FACTOR = 2.0
 MAX_LINE_SEARCH_DOUBLINGS = 40
 RELATIVE_TOLERANCE = 1e-3
 Vector = NDArray[np.float32]
@@ -31,22 +31,22 @@ Vector = NDArray[np.float32]
 
 @dataclass(frozen=True, slots=True)
 class LossValleyWidth:
-    """The width of the minimum around the mean model x_A.
+    """The width of the minimum around the mean model x_A. The fields are keys of `loscar evaluate --json`.
 
     Attributes:
         training_loss: Training loss at x_A.
         distances: ‖x_i − x_A‖ for each worker i.
-        widths: For each worker, the distance in its direction at which the loss reaches κ times `training_loss`.
+        valleys: For each worker, the distance in its direction at which the loss reaches κ times `training_loss`.
             None if the loss never does, or if the worker's model equals x_A.
-        mean_width: Mean of the widths that are not None. None if there are none.
-        sharpness: Inverse of `mean_width`.
+        mean_valley: Mean of the `valleys` that are not None. None if there are none.
+        sharpness: Inverse of `mean_valley`.
     """
 
     training_loss: float
-    distances: list[float]
-    widths: list[float | None]
-    mean_width: float | None
+    mean_valley: float | None
     sharpness: float | None
+    valleys: list[float | None]
+    distances: list[float]
 
 
 class LossLandscape:
@@ -103,18 +103,18 @@ class LossLandscape:
                 count += targets.numel()
         return total / count if np.isfinite(total) else float("inf")
 
-    def measure_valley_width(self, kappa: float = DEFAULT_LOSS_GROWTH_FACTOR) -> LossValleyWidth:
-        """Measure how far from the mean the loss grows by the factor `kappa`, in each worker's direction."""
+    def measure_valley_width(self) -> LossValleyWidth:
+        """Measure how far from the mean the loss grows by `LOSS_GROWTH_FACTOR`, in each worker's direction."""
         center_loss = self.loss(self.average)
         directions = [p - self.average for p in self.points]
         distances = [float(np.linalg.norm(d)) for d in directions]
         widths = [
-            self._distance_to_loss(d / np.float32(r), r, kappa * center_loss) if r > 0 else None
+            self._distance_to_loss(d / np.float32(r), r, LOSS_GROWTH_FACTOR * center_loss) if r > 0 else None
             for d, r in zip(directions, distances, strict=True)
         ]
         known = [w for w in widths if w is not None]
         mean = sum(known) / len(known) if known else None
-        return LossValleyWidth(center_loss, distances, widths, mean, 1 / mean if mean else None)
+        return LossValleyWidth(center_loss, mean, 1 / mean if mean else None, widths, distances)
 
     def _distance_to_loss(self, direction: Vector, start: float, level: float) -> float | None:
         """Return the distance along a unit vector at which the loss reaches `level`, or None if it never does."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from loscar_cli import options
 from loscar_cli.extras import require_torch
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, DataMissingError
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -26,7 +27,6 @@ def run(args: Namespace) -> int:
     from loscar_cli.run_dir.reader import RUN_DIR_HINT, load_options
     from loscar_cli.run_dir.saved_model import evaluate_model
     from loscar_cli.run_dir.summary import format_test_result
-    from loscar_core.errors import DataMissingError
 
     require_torch()
     path, task, data_dir = args.model, args.task, args.data_dir
@@ -63,10 +63,4 @@ def _measure_sharpness(run_dir: Path, task: str, data_dir: Path | None) -> dict[
         raise ConfigError("--sharpness needs a run directory, which contains the workers' local models")
     models = sorted((run_dir / "workers").glob("*.safetensors"))
     valley = LossLandscape.load(load_task(task, data_dir), run_dir / "model.safetensors", models).measure_valley_width()
-    return {
-        "training_loss": valley.training_loss,
-        "mean_valley": valley.mean_width,
-        "sharpness": valley.sharpness,
-        "valleys": valley.widths,
-        "distances": valley.distances,
-    }
+    return asdict(valley)

@@ -73,17 +73,15 @@ class LocalRunConfig:
 class LocalRun:
     """Starts, monitors and stops the server, worker and evaluator processes of one run."""
 
+    _server: ChildProcess
+
     def __init__(
-        self,
-        plan: LocalRunConfig,
-        run_dir: RunDirectory,
-        progress: StatusDisplay,
-        trackers: ExperimentTrackerGroup | None = None,
+        self, plan: LocalRunConfig, run_dir: RunDirectory, progress: StatusDisplay, trackers: ExperimentTrackerGroup
     ) -> None:
         self._plan = plan
         self._run_dir = run_dir
         self._progress = progress
-        self._trackers = trackers or ExperimentTrackerGroup({})
+        self._trackers = trackers
         self._metrics_writes = BestEffortWrites(str(run_dir.metrics))
         self._children = ChildProcesses()
         self._loop: asyncio.AbstractEventLoop | None = None  # Set while child processes may exist.
@@ -91,7 +89,6 @@ class LocalRun:
         self._is_forced = False
         self._evaluated_round = -1
         self._seconds_to_target: float | None = None
-        self._server: ChildProcess | None = None
         self._workers: list[ChildProcess] = []
         self._evaluator: ChildProcess | None = None
         self._reported_exits: set[str] = set()
@@ -127,8 +124,9 @@ class LocalRun:
                 summary["bytes_wire_up"] = [link.up.forwarded_bytes for link in self._links.links]
                 summary["bytes_wire_down"] = [link.down.forwarded_bytes for link in self._links.links]
             return summary
-        except ConnectError as error:
-            raise await self._diagnose_connect_error(error) from None
+        except ConnectError:
+            await self._diagnose_connect_error()
+            raise
         except WorkerFailedError:
             self._raise_if_forced()  # A forced stop kills a server that is still starting.
             raise
@@ -259,20 +257,14 @@ class LocalRun:
                 self._seconds_to_target = seconds = evaluation["elapsed_s"]
                 self._progress.print(f"target reached at {seconds:.2f} s: test loss {evaluation['loss']:.4f}")
 
-    async def _diagnose_connect_error(self, error: ConnectError) -> LoscarError:
-        """Return the cause of a failed call to the server: a forced stop, the server's exit, or else `error` itself."""
-        if self._server is not None:
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._server.process.wait(), EXIT_TIMEOUT_S)
-            try:
-                self._check_server()
-            except LoscarError as cause:
-                return cause
-        return error
+    async def _diagnose_connect_error(self) -> None:
+        """Raise the cause of a failed call to the server, if it is a forced stop or the server's exit."""
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._server.process.wait(), EXIT_TIMEOUT_S)
+        self._check_server()
 
     def _check_server(self) -> None:
         """Raise an error if the server process has exited or the user has forced a stop."""
-        assert self._server is not None
         self._raise_if_forced()
         if self._server.process.returncode is not None:
             raise WorkerFailedError(_describe_exit(self._server))
@@ -347,13 +339,10 @@ def execute_run(plan: LocalRunConfig) -> dict[str, Any]:
     trackers = open_trackers(args.report_to or (), run_dir.path, load_options(run_dir.path))
     run = LocalRun(plan, run_dir, progress, trackers)
 
-    async def run_with_progress() -> dict[str, Any]:
-        with progress:
-            return await run.run()
-
     try:
         with ShutdownSignalHandler(run.on_signal):
-            summary = event_loops.run(run_with_progress())
+            with progress:
+                summary = event_loops.run(run.run())
             summary.update(evaluate_model(run_dir.model, args.task, args.data_dir))
             with BestEffortWrites(str(run_dir.summary)):
                 run_dir.write_summary(summary)

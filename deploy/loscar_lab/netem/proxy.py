@@ -26,7 +26,6 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
 
-from loscar_core.errors import ConfigError
 from loscar_lab.netem.link_model import OneWayLinkModel
 from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_proto.rpc.address import format_address, make_listen_error
@@ -144,14 +143,6 @@ class LinkProxy:
         self._connection_tasks: set[asyncio.Task[None]] = set()
         self._resets: list[asyncio.TimerHandle] = []
 
-    @property
-    def address(self) -> tuple[str, int]:
-        """The host and port that clients connect to. Raises RuntimeError before `start()`."""
-        if self._listener is None:
-            raise RuntimeError("the link has not been started")
-        host, port = self._listener.getsockname()[:2]
-        return host, port
-
     async def start(self, listen_host: str = "127.0.0.1", port: int = 0) -> int:
         """Start listening and return the port. Port 0 selects a free port.
 
@@ -165,10 +156,12 @@ class LinkProxy:
             self._listener = socket.create_server((listen_host, port), family=family)
         except OSError as error:
             raise make_listen_error("link", listen_host, port, error) from None
+        self.address: tuple[str, int] = self._listener.getsockname()[:2]
+        """The host and port that clients connect to."""
         self._listener.setblocking(False)
         self._accept_task = asyncio.create_task(self._accept(self._listener))
         self._schedule_faults()
-        return self.address[1]
+        return int(self.address[1])
 
     def _schedule_faults(self) -> None:
         now_s = time.monotonic()
@@ -259,8 +252,7 @@ class LinkProxy:
     async def _connect_to_target(self, sockets: list[socket.socket]) -> socket.socket:
         """Connect to the target. The socket is appended to `sockets` first, so that cancellation closes it too."""
         loop = asyncio.get_running_loop()
-        addresses = await loop.getaddrinfo(*self._target, type=socket.SOCK_STREAM)
-        for number, (family, socket_type, protocol, _, address) in enumerate(addresses, start=1):
+        for family, socket_type, protocol, _, address in await loop.getaddrinfo(*self._target, type=socket.SOCK_STREAM):
             target = socket.socket(family, socket_type, protocol)
             target.setblocking(False)
             sockets.append(target)
@@ -269,11 +261,9 @@ class LinkProxy:
             except OSError:
                 sockets.remove(target)
                 target.close()
-                if number == len(addresses):
-                    raise
             else:
                 return target
-        raise ConfigError(f"link: {format_address(*self._target)} has no address")
+        raise ConnectionError(f"link: cannot connect to {format_address(*self._target)}")
 
 
 class LinkProxyGroup:

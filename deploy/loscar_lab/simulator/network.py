@@ -115,8 +115,6 @@ class SimulatedNetwork:
                             self._on_error(worker, error)
                         on_closed = partial(worker.processor.submit, 0.0, partial(self._on_closed, worker, peer))
                         self._events.call_at(worker.downlink.last_arrival_s, on_closed)
-                case _:
-                    pass
         self.schedule_tick()
         self._on_effects(effects)
 

@@ -13,7 +13,6 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.status import RunStatus
@@ -39,8 +38,6 @@ class WorkerChurn:
     def __post_init__(self) -> None:
         if not 0 <= self.fraction <= 1:
             raise ConfigError(f"churn must be in [0, 1], got {self.fraction:g}")
-        if self.interval_s <= 0:
-            raise ConfigError(f"the churn interval must be positive, got {self.interval_s:g} s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +78,6 @@ class SimulationPlan:
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
     eval_every: int = 0
     keep_models: bool = False
-
-    @property
-    def sizes(self) -> TransferSizes:
-        """The size limits by which the server and the workers split the model's values for averaging and sending."""
-        return self.server_limits.sizes
 
     @property
     def server_limits(self) -> ServerLimits:

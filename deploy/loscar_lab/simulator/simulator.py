@@ -55,8 +55,6 @@ GC_THRESHOLD = 1_000_000
 """Allocations between two garbage collections during a simulation. A collection visits the objects of thousands of
 workers and finds almost no cycles. With Python's default of 700, collections take a fifth of the time."""
 
-__all__ = ["Simulation", "SimulationPlan", "SimulationResult", "execute", "summarize"]
-
 
 class Simulation:
     """Simulates the server and all workers of one run.
@@ -134,7 +132,9 @@ class Simulation:
         if plan.devices is not None:
             model = model.to(choose_device(plan.devices[index]))
         trainer = Trainer(plan.task, model, self._method, self._make_batches(index, incarnation))
-        flat_model = FlatModel(model, sizes=plan.sizes)  # After the trainer, whose optimizer may add buffers.
+        flat_model = FlatModel(
+            model, sizes=plan.server_limits.sizes
+        )  # After the trainer, whose optimizer may add buffers.
         engine = WorkerStateMachine(
             f"w{index}",
             f"{index}-{incarnation}".encode().ljust(16, b"."),
@@ -143,7 +143,7 @@ class Simulation:
             flat_model.read_buffers(),
             run_id=RUN_ID,
             slot=index,
-            sizes=plan.sizes,
+            sizes=plan.server_limits.sizes,
         )
         session = SimulatedSync(
             flat_model,
@@ -198,12 +198,8 @@ class Simulation:
 
     def _on_delivery(self, worker: SimulatedWorker) -> None:
         """Let a worker that is joining or blocked continue, if the message that it just received allows that."""
-        if not worker.session.has_joined:
-            if worker.session.try_join():
-                worker.waiting_since_s = None
-                self._on_step_boundary(worker)
-            return
-        if worker.waiting_since_s is not None:
+        may_continue = worker.waiting_since_s is not None if worker.session.has_joined else worker.session.try_join()
+        if may_continue:
             self._on_step_boundary(worker)
 
     def _on_error(self, worker: SimulatedWorker, error: LoscarError) -> None:

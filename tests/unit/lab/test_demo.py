@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from loscar_cli.monitor.display import StatusDisplay
+from loscar_cli.monitor.trackers import ExperimentTrackerGroup
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import ConnectError, DataMissingError, DivergedError, LoscarError, WorkerFailedError
+from loscar_core.errors import DataMissingError, DivergedError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_lab.demo.local import LocalRun
 
@@ -28,7 +29,10 @@ def watch(directory: Path, replies: list[RunStatus], exit_codes: dict[int, list[
     """
     workers = [make_child(f"w{i}") for i in (0, 1)]
     run: Any = LocalRun(
-        SimpleNamespace(target_loss=None), RunDirectory(directory), StatusDisplay(io.StringIO(), quiet=True)
+        SimpleNamespace(target_loss=None),
+        RunDirectory(directory),
+        StatusDisplay(io.StringIO(), quiet=True),
+        ExperimentTrackerGroup({}),
     )  # type: ignore[arg-type]
     run._server, run._workers = make_child("server"), workers
     num_polls = 0
@@ -87,21 +91,22 @@ def test_run_continues_when_worker_fails_right_after_start(tmp_path: Path) -> No
 def test_connect_error_is_attributed_to_server_death(tmp_path: Path) -> None:
     """The server's death is reported even if it is noticed after the failed call. Otherwise the original error is."""
     run: Any = LocalRun(
-        SimpleNamespace(target_loss=None), RunDirectory(tmp_path), StatusDisplay(io.StringIO(), quiet=True)
+        SimpleNamespace(target_loss=None),
+        RunDirectory(tmp_path),
+        StatusDisplay(io.StringIO(), quiet=True),
+        ExperimentTrackerGroup({}),
     )  # type: ignore[arg-type]
-    unreachable = ConnectError("nothing listens there")
     server = make_child("server")
 
     async def wait() -> None:
         server.process.returncode = -9
 
     run._server, server.process.wait = server, wait
-    cause = asyncio.run(run._diagnose_connect_error(unreachable))
-    assert isinstance(cause, WorkerFailedError)
-    assert str(cause) == "server was killed by signal 9: last error"
+    with pytest.raises(WorkerFailedError, match="server was killed by signal 9: last error"):
+        asyncio.run(run._diagnose_connect_error())
 
     async def live() -> None:
         raise asyncio.TimeoutError
 
     server.process.returncode, server.process.wait = None, live
-    assert asyncio.run(run._diagnose_connect_error(unreachable)) is unreachable
+    asyncio.run(run._diagnose_connect_error())

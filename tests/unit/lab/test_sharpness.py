@@ -58,15 +58,15 @@ def test_width_is_distance_at_which_loss_doubles(tmp_path: Path, distance: float
     ).measure_valley_width()
     assert valley.training_loss == pytest.approx(1.0)
     assert valley.distances == pytest.approx([distance] * 4)
-    assert valley.widths == pytest.approx([1.0, 1.0, 0.5, 0.5], rel=2e-3)
-    assert valley.mean_width == pytest.approx(0.75, rel=2e-3)
+    assert valley.valleys == pytest.approx([1.0, 1.0, 0.5, 0.5], rel=2e-3)
+    assert valley.mean_valley == pytest.approx(0.75, rel=2e-3)
     assert valley.sharpness == pytest.approx(1 / 0.75, rel=2e-3)
 
 
 def test_flat_direction_and_worker_at_average_have_no_width(tmp_path: Path) -> None:
     valley = make_landscape(tmp_path, (0, 0, 1), (0, 0, -1), (0, 0, 0)).measure_valley_width()
-    assert valley.widths == [None, None, None]
-    assert valley.mean_width is None
+    assert valley.valleys == [None, None, None]
+    assert valley.mean_valley is None
     assert valley.sharpness is None
 
 
