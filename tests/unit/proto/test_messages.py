@@ -70,7 +70,7 @@ UINT32_FIELDS = {
     "local_steps",
     "overlap_steps",
 }
-UINT32_FIELDS |= {"num_edits", "pending_workers", "pause_ms"}
+UINT32_FIELDS |= {"num_edits", "order", "pending_workers", "pause_ms"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
