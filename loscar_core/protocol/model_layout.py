@@ -48,9 +48,6 @@ multiplied by the position.
 FROZEN_INTEGER_TOLERANCE = 2e-2
 """Accepted relative difference for frozen integer tensors. Different hardware quantizes a few weights differently."""
 
-PACKED_TOLERANCE = 0.1
-"""That difference for uint8, in which 4-bit weights are packed. Loading them in another dtype first changes a few."""
-
 _ROTARY_TABLE = re.compile(r"inv_freq|(^|\.)freqs|(^|[._])(rope|rotary)")
 """Names of non-persistent buffers that determine what the weights mean. Others may be samples or statistics."""
 
@@ -252,10 +249,13 @@ def fingerprints_match(first: TensorSpec, second: TensorSpec) -> bool:
     """Return whether the fingerprints of two tensors are equal up to the rounding errors of the coarser dtype."""
     if not first.fingerprint or not second.fingerprint:
         return True  # Fingerprints are optional.
+    samples = list(zip(first.fingerprint[2:], second.fingerprint[2:], strict=False))
+    if (first.dtype, first.shape[1:]) == ("uint8", (1,)):
+        # The 4-bit weights of bitsandbytes. A few of them depend on the dtype from which they were quantized.
+        return 2 * sum(a == b for a, b in samples) >= len(samples)
     norm = max(first.fingerprint[0], second.fingerprint[0])
     epsilon = max((DTYPE_EPSILON[spec.dtype] for spec in (first, second) if spec.dtype in DTYPE_EPSILON), default=None)
-    integer_tolerance = PACKED_TOLERANCE if first.dtype == "uint8" else FROZEN_INTEGER_TOLERANCE
-    tolerance = norm * (integer_tolerance if epsilon is None else FROZEN_FLOAT_TOLERANCE + 4 * epsilon)
+    tolerance = norm * (FROZEN_INTEGER_TOLERANCE if epsilon is None else FROZEN_FLOAT_TOLERANCE + 4 * epsilon)
     if any(abs(a - b) > tolerance for a, b in zip(first.fingerprint[:2], second.fingerprint[:2], strict=False)):
         return False
     if epsilon is None:
@@ -263,7 +263,6 @@ def fingerprints_match(first: TensorSpec, second: TensorSpec) -> bool:
     # Fine-tuning changes all weights by similar amounts, while rounding errors are proportional to the weight. The
     # samples therefore reveal a fine-tuned model even if its norm is within the tolerance of its base model's.
     rms = norm / max(1, first.size) ** 0.5
-    samples = zip(first.fingerprint[2:], second.fingerprint[2:], strict=False)
     return all(abs(a - b) <= FROZEN_FLOAT_TOLERANCE * rms + 2 * epsilon * max(abs(a), abs(b)) for a, b in samples)
 
 

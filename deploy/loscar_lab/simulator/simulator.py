@@ -132,9 +132,7 @@ class Simulation:
         if plan.devices is not None:
             model = model.to(choose_device(plan.devices[index]))
         trainer = Trainer(plan.task, model, self._method, self._make_batches(index, incarnation))
-        flat_model = FlatModel(
-            model, sizes=plan.server_limits.sizes
-        )  # After the trainer, whose optimizer may add buffers.
+        flat_model = FlatModel(model, sizes=plan.server_limits.sizes)  # The trainer's optimizer may have added buffers.
         engine = WorkerStateMachine(
             f"w{index}",
             f"{index}-{incarnation}".encode().ljust(16, b"."),

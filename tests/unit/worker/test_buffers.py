@@ -253,6 +253,21 @@ def test_packed_integer_weights_are_compared() -> None:
     compare(torch.tensor([1, 0]), torch.tensor([1 << 40, 17]))
 
 
+def test_four_bit_weights_match_whichever_dtype_they_were_quantized_from() -> None:
+    """bitsandbytes 0.51.0 scales blocks of 64 weights by their maximum, and packs two codes into each row of a column
+    (`quantize_4bit` in functional.py). Rounding a float16 checkpoint to bfloat16 first changes some of the codes."""
+
+    def quantize(weights: Tensor) -> Tensor:
+        codes = (7.5 * weights.float() / weights.float().abs().amax(1, keepdim=True) + 7.5).round().byte().view(-1, 2)
+        return codes[:, :1] * 16 + codes[:, 1:]
+
+    checkpoint = torch.randn(224, 256, 64, generator=torch.Generator().manual_seed(0)).half()
+    for weights in checkpoint:
+        compare(quantize(weights), quantize(weights.bfloat16()))
+    with pytest.raises(ModelMismatchError):
+        compare(quantize(checkpoint[0]), quantize(checkpoint[1]))
+
+
 class Quantized(Tensor):
     """A tensor subclass of values and scales that supports almost no operations."""
 
