@@ -11,7 +11,7 @@ Each run saves its result in `--runs`, and is not repeated while that file exist
 MNIST, tiny Shakespeare and Pythia-14M.
 
     python benchmarks/learning/quality.py      about 90 minutes
-    python benchmarks/learning/quality.py --fleets two --output benchmarks/results/quality_two.json      ten minutes
+    python benchmarks/learning/quality.py --fleets two --output FILE      ten minutes
 """
 
 from __future__ import annotations
