@@ -269,4 +269,9 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
         return size_ratio > EXTREME_SIZE_FACTOR
     # In a quarantine, the worker's own losses are older than the model from which it starts.
     has_own_history = worker.losses and worker.quarantine_steps is None
-    return not worker.latest.loss < (worker if has_own_history else peer).loss_limit
+    reference = worker if has_own_history else peer
+    limit = reference.loss_limit
+    if reference.losses and reference.losses[-1][0] < LOSS_WINDOW_STEPS:  # The loss of a few batches is mostly noise.
+        peer_steps = peer.losses[-1][0] if peer.losses else 1
+        limit = max(limit, peer.loss_limit * math.sqrt(max(1.0, LOSS_WINDOW_STEPS / max(1, peer_steps))))
+    return not worker.latest.loss < limit

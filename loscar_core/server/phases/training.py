@@ -395,6 +395,10 @@ class Training(PhaseHandler):
             self.server.log(text)
             if guard.is_quarantined(name):
                 self.server.accountant.add_warning(text)
+                record = self.aggregator.weighting.work.records.get(name)
+                if name in by_name and record is not None:  # The steps of its trial are discarded too.
+                    steps = record.update_steps + record.max_steps - record.total_steps
+                    self.server.micro_batches.drop(split_run.count_micro_batches(by_name[name], steps))
             if name in by_name:
                 self.server.send(by_name[name], LogMessage(text, is_informational=not guard.is_quarantined(name)))
         for name in guard.find_diverged():

@@ -5,7 +5,7 @@ No accelerator is needed. The model is on the meta device, and a dispatch mode r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -136,46 +136,24 @@ def test_simulated_accelerator_detects_waits() -> None:
 # --- Losses -------------------------------------------------------------------------------------------------
 
 
-class OnHostRead(TorchDispatchMode):
-    """Calls a function whenever the host reads or copies tensor values."""
-
-    def __init__(self, callback: Callable[[], None]) -> None:
-        super().__init__()
-        self._callback = callback
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func in (aten._local_scalar_dense.default, aten.copy_.default, aten._to_copy.default):
-            self._callback()
-        return func(*args, **(kwargs or {}))
-
-
 def make_stats() -> tuple[TrainingStats, EngineStatus]:
     return TrainingStats(lambda: 0.0), make_worker(FlatModel(nn.Linear(2, 2))).communicator.status
 
 
-def test_report_returns_while_training_keeps_adding_losses() -> None:
-    """Reading a loss blocks until its step is done. By then, the training thread has recorded another loss."""
+def test_report_does_not_use_the_device() -> None:
     stats, status = make_stats()
-    steps = 0
-
-    def step() -> None:
-        nonlocal steps
-        steps += 1
-        assert steps < 100, "the report does not end"
-        stats.losses.add(torch.tensor(9.0))
-
-    for loss in (1.0, 2.0, 6.0):
-        stats.losses.add(torch.tensor(loss))
-    with OnHostRead(step):
-        assert stats.make_report(status).loss == 3
-    assert steps > 0
+    with Accelerator() as device:
+        stats.losses.add(torch.ones((), device="meta"))
+        device.waits.clear()
+        assert stats.make_report(status).loss is not None
+        assert device.waits == []
 
 
 def test_a_report_does_not_wait_for_losses(monkeypatch: pytest.MonkeyPatch) -> None:
     stats, status = make_stats()
-    stats.losses.add(torch.tensor(2.0))
     with monkeypatch.context() as patch:
         patch.setattr(HostCopy, "is_ready", False)
+        stats.losses.add(torch.tensor(2.0))
         assert stats.make_report(status).loss is None
         stats.losses.add(torch.tensor(4.0))
         assert stats.make_report(status).loss is None

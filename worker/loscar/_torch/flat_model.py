@@ -342,7 +342,7 @@ class FlatModel:
 
     def _group_chunks(self, selection: PreparedSelection, size: int, *, in_place: bool) -> Iterator[list[_Chunk]]:
         """Yield the selection's chunks one by one, or several at once where each copy would wait for the device."""
-        is_batched = {storage.device.type for storage in self.storages}.isdisjoint(FLAT_STORAGE_DEVICE_TYPES)
+        is_batched = all(storage.is_mps for storage in self.storages)
         group, group_size = [], 0
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
