@@ -160,3 +160,13 @@ def test_case_fails_without_its_rule(rule: str, monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("offset", [-1.0, pytest.param(-20.0, marks=pytest.mark.slow)])
 def test_harm_is_found_if_the_loss_is_negative(offset: float) -> None:
     assert high_rate_does_no_harm(15, report=lambda loss: loss + offset)
+
+
+def test_loss_of_a_single_batch_is_no_standard_for_a_quarantine() -> None:
+    checker = DivergenceGuard(3.0, is_idle=lambda _: False)
+    for number, (size, loss) in enumerate([(1.0, 4.0), (9.0, 5.8)], start=1):
+        chunk = Contribution(1, number, 0, b"", 0, total_steps=number, update_steps=1, loss=4.0)
+        checker.on_contribution("a", b"a", chunk)
+        checker.on_contribution("b", b"b", replace(chunk, loss=loss))
+        checker.check_updates({"a": 1.0, "b": size}, 2, 1.0, is_last=False)
+    assert checker.verdict("b") is guard.Verdict.DEFER

@@ -140,6 +140,9 @@ class ContributionWeighting:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""
         work = {name: amount for name in workers if (amount := self.work.recent_work(name)) is not None}
         fastest = max(work.values(), default=0.0)
+        if fastest == 0 and self._splits_work:  # All have stopped, but only some may have anything left to send.
+            work = {name: float(self.work.records[name].max_steps > 0) for name in work}
+            fastest = max(work.values(), default=0.0)
         if self.aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)
         return {name: work.get(name, fastest) / fastest for name in workers}

@@ -222,11 +222,13 @@ class Prefetcher:
         copies = staged.values.copy()  # The training thread may remove the entries at any time.
         if is_outdated or plan not in copies:
             return
+        # If these coordinates were in a round since the copy was made, the copy holds no new progress.
+        values = None if plan in missed_plans else copies[plan]
+        if values is None and not self._rate.rounds_to_prefetch:
+            return  # Only a waiting round requests a new copy now, as after an outage.
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
         self._awaiting_copy = None
         self.used_values[announcement.plan.round] = replace(staged, values={})
-        # If these coordinates were in a round since the copy was made, the copy holds no new progress.
-        values = None if plan in missed_plans else copies[plan]
         staged.values[plan] = None  # The contribution takes over the memory.
         local_steps = staged.steps - previous_steps
         captured = LocalValues(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)

@@ -368,3 +368,14 @@ def test_idle_worker_that_misses_the_final_round_is_named_only_if_it_has_unsent_
     server.tick(server.now + 3)
     assert server.machine.phase is ServerPhase.FINISHED
     assert ("w2" in server.machine.ending.lost_progress) == bool(unsent_steps)
+
+
+def test_worker_that_has_never_trained_does_not_dilute_the_last_update() -> None:
+    server = start(1, 2)
+    for _ in range(3):
+        server.send(1, server.contribution(1.0, total_steps=20, update_steps=20))
+        server.send(2, server.contribution(0.0, total_steps=0, update_steps=0))
+    assert server.machine.handler.aggregator is not None
+    weighting = server.machine.handler.aggregator.weighting
+    weighting.work.records["w1"].history = [(0.0, 20)]  # Its steps are older than the window of the speeds.
+    assert weighting._relative_speeds(["w1", "w2"]) == {"w1": 1.0, "w2": 0.0}
