@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from itertools import count
 from numbers import Integral, Real
 from pathlib import Path
@@ -41,7 +40,6 @@ from loscar_core.protocol.inclusion_table import MAX_SLOTS
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.units import parse_bandwidth_limit
-from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
 from loscar_proto.rpc.flow_control import BandwidthLimit
@@ -245,12 +243,11 @@ def join(
     def make_servers() -> ServerGroup:
         """Create the worker's side of the run. With several ranks, only rank 0 calls this."""
         incarnation = make_incarnation_id(os.urandom(16))
-        make_engine = partial(
-            WorkerStateMachine, worker_name, incarnation, run_id=run_id, slot=slot, finished_run_marker=seen_end_marker
-        )
+        identity: dict[str, Any] = {"run_id": run_id, "slot": slot, "finished_run_marker": seen_end_marker}
+        identity |= {"name": worker_name, "incarnation": incarnation}
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
-        return make_server_group(flat_model, make_engine, connection_options, SessionHooks(on_round, observer))
+        return make_server_group(flat_model, identity, connection_options, SessionHooks(on_round, observer))
 
     servers_key = repr(addresses)
     worker_name = _reserve_default_name(servers_key) if name is None else name

@@ -333,13 +333,13 @@ class ServerGroup:
 
 def make_server_group(
     flat_model: FlatModel,
-    make_engine: Callable[..., WorkerStateMachine],
+    identity: Mapping[str, Any],
     servers: Sequence[ConnectionOptions],
     hooks: SessionHooks,
 ) -> ServerGroup:
     """Create the objects of both threads for each of the `servers`, which are in the order of the shards.
 
-    `make_engine` is `WorkerStateMachine` with the worker's identity and the requested run already bound.
+    `identity` has the arguments of `WorkerStateMachine` that describe the worker and the run that it requests.
 
     Raises:
         ConfigError: If the model has fewer parameters than there are servers.
@@ -351,7 +351,9 @@ def make_server_group(
         shard: Shard, model: FlatModel, parameters: UnreadParameters, buffers: Floats
     ) -> tuple[Connection, Communicator]:
         array_pool = ArrayPool(allocate_in_temp_file_or_warn)
-        engine = make_engine(model.layout, parameters, buffers, shard=shard, array_pool=array_pool)
+        engine = WorkerStateMachine(
+            layout=model.layout, vector=parameters, buffers=buffers, shard=shard, array_pool=array_pool, **identity
+        )
         if shard.count > 1:  # No server may wait for this worker until all have accepted it.
             engine.membership.withholds_ready = True
         connection = Connection(
