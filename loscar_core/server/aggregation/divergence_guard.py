@@ -149,6 +149,10 @@ class DivergenceGuard:
         worker = self._workers.get(name)
         return Verdict.ACCEPT if worker is None else worker.verdict
 
+    def has_large_update(self, name: str) -> bool:
+        """Return whether a worker is in a trial, or has passed one and still sends large updates."""
+        return name in self._workers and (self.verdict(name) is Verdict.DEFER or self._workers[name].tried_size > 0)
+
     def is_quarantined(self, name: str) -> bool:
         worker = self._workers.get(name)
         return worker is not None and worker.quarantine_steps is not None

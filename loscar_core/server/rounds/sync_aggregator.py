@@ -130,9 +130,11 @@ class SyncAggregator(Aggregator):
             is_complete = covers_all_coordinates(plans, num_parameters)
             return make_end_of_run_plan(round_) if is_complete else replace(plans[-1], round=round_)
         self._choose_tuner()
-        return plan_round(
-            self.config, num_parameters, sizes, round_, self.tuner.count, self.tuner.wire_dtype, stopping=stopping
-        )
+        wire_dtype, guard = self.tuner.wire_dtype, self.weighting.guard
+        if stopping and self.config.split_work and any(guard.has_large_update(m.name) for m in self.members.workers()):
+            # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
+            wire_dtype = max(wire_dtype, WireDtype.INT8, key=lambda dtype: dtype.itemsize)
+        return plan_round(self.config, num_parameters, sizes, round_, self.tuner.count, wire_dtype, stopping=stopping)
 
     def choose_pace(self) -> Pace:
         """Return the pace that suits the current members."""
