@@ -23,6 +23,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
+from loscar._attach.batch_loading import _make_reloader
 from loscar._attach.stand_in import DeferredBatch
 from loscar._attach.work_splitting import WorkSplitter
 from loscar_core.data.micro_batches import MicroBatchCursor
@@ -139,6 +140,13 @@ def test_overflows_that_delay_joining_do_not_change_the_next_shuffle(run: Any) -
             scaler.update()
             optimizer.zero_grad()
     assert torch.equal(states[0], states[-1])
+
+
+@pytest.mark.parametrize(("batch_size", "indices"), [(2, [0, 1]), (None, 0)])
+def test_batch_can_be_loaded_again_for_the_comparison_of_data(batch_size: int | None, indices: object) -> None:
+    samples: Any = torch.randn(4, 3)
+    batches = iter(DataLoader(samples, batch_size))
+    assert torch.equal(_make_reloader(batches)(indices), next(batches))
 
 
 class Captioned(Numbers):

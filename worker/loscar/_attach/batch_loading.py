@@ -146,6 +146,7 @@ class _SingleBatch(list[object]):
 def _make_reloader(iterator: Any) -> Callable[..., Any]:
     """Return a function that loads the batch with given indices and seed, in a process if `iterator` uses processes."""
     options = {"dataset": iterator._dataset, "collate_fn": iterator._collate_fn, "generator": torch.Generator()}
+    is_batched = iterator._auto_collation
     if has_processes := iterator._num_workers > 0:
         context = iterator._workers[0]._start_method
         options |= {"num_workers": 1, "worker_init_fn": iterator._worker_init_fn, "multiprocessing_context": context}
@@ -153,8 +154,11 @@ def _make_reloader(iterator: Any) -> Callable[..., Any]:
     def reload(indices: Any, seed: int = 0) -> Any:
         seed = seed or secrets.randbits(32)
         sampler: Any = _SingleBatch([_Request(indices, seed) if has_processes else indices])
+        sampling: dict[str, Any] = (
+            {"batch_sampler": sampler} if is_batched else {"sampler": sampler, "batch_size": None}
+        )
         with _seeded(seed):
-            return next(iter(DataLoader(batch_sampler=sampler, **options)))
+            return next(iter(DataLoader(**sampling, **options)))
 
     return reload
 

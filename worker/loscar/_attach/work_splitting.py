@@ -365,7 +365,7 @@ class WorkSplitter:
             return
         self._may_have_other_data = False
         expected = copy(self._hasher).digest(data)
-        with suppress(Exception):  # A loader without a batch size has other indices.
+        with suppress(Exception):  # A dataset may fail to return a sample a second time.
             reloaded = (copy(self._hasher).digest(samples.load(samples.indices)) for _ in range(NUM_RELOADS))
             self._may_have_other_data = all(digest == expected for digest in reloaded)
         if self._may_have_other_data:
