@@ -18,7 +18,7 @@ Targets: speedups of 1.85 with LoRA, 1.38 with the second machine at half speed,
 images. The benchmark needs Linux, root and two idle cores, and downloads the models, tiny Shakespeare and CIFAR-10.
 
     sudo python benchmarks/speedup/headline.py      about 90 minutes
-    sudo python benchmarks/speedup/headline.py --workload images --seeds 0      three minutes
+    sudo python benchmarks/speedup/headline.py --workload images --seeds 0 --steps 30 --output FILE      three minutes
 
 With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
 """

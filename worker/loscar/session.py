@@ -523,7 +523,7 @@ class Session:
 
         def restore() -> None:
             final = self._servers.final_model()
-            # With `--final-round none`, each worker keeps its own model.
+            # With `--final-round none`, each worker keeps its own model. A released model has no parameters.
             if final is None or not self._flat_model.parameters:
                 return
             parameters, buffers = final

@@ -43,6 +43,7 @@ LATE_LOADS_PER_STAND_IN = 0.1
 
 
 def _seed_generators(seed: int, result: object = None) -> object:
+    """Seed the global generators and return `result`, which an unpickled `_Request` thereby becomes."""
     random.seed(seed)
     np.random.seed(seed)
     torch.default_generator.manual_seed(seed)
@@ -138,6 +139,14 @@ class _Epoch:
     requests: deque[_Request]
     length: int | None = None
 
+    def count_batches(self, iterator: LoaderIterator) -> int:
+        """Return the number of batches, or 0 if it is unknown. A sampler may take long to count them."""
+        if self.length is None:
+            self.length = 0
+            with suppress(TypeError, NotImplementedError):
+                self.length = len(iterator)
+        return self.length
+
 
 class _SingleBatch(list[object]):
     """The sampler of a loader that `BatchLoading` leaves alone."""
@@ -215,10 +224,8 @@ class BatchLoading:
         if not (source.is_training and is_standard and isinstance(indices, Sized)):
             epoch.requests.append(_Request(indices))
             return indices
-        seed = (
-            hash((torch.initial_seed(), loop.steps_taken if loop else 0, number, digest_indices(indices))) % (2**32 - 1)
-            + 1
-        )
+        batch_key = torch.initial_seed(), loop.steps_taken if loop else 0, number, digest_indices(indices)
+        seed = 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
         # The first batch shows whether the epoch has other shapes, and Lightning's loop always computes it.
         can_defer = number > 0 and source.is_checked and not source.loads_all and len(indices) == source.size
         is_deferred = can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.total_passes)
@@ -235,28 +242,31 @@ class BatchLoading:
             return load(iterator)
         history, epoch, loop = self._history, self._find_epoch(iterator), self._get_loop()
         history.latest_dataset = iterator._dataset
-        is_observed = loop is not None and torch.is_grad_enabled()
-        samples = position = None
-        if epoch is None:
-            batch = load(iterator)
-        else:
-            if iterator._num_yielded:
-                epoch.source.is_training |= self._count_passes() > epoch.first_pass
-            request, batch = self._load_unless_deferred(load, iterator, epoch)
-            reload = partial(epoch.reload, request.indices, request.seed)
-            if request.is_deferred:
-                batch = epoch.source.make_stand_in(reload)
-            elif request.seed and loop is not None and loop.may_skip:
-                epoch.source.learn_from(batch, len(request.indices), reload)
-            if is_observed and epoch.length is None:  # A sampler may take long to count its batches.
-                epoch.length = 0
-                with suppress(TypeError, NotImplementedError):
-                    epoch.length = len(iterator)
-            samples = SampleSelection(request.indices, len(iterator._dataset), epoch.reload)
-            position = (iterator._num_yielded - 1, epoch.length) if epoch.length else None
-        if is_observed:
-            history.loaded_batch, history.loaded_samples, history.loader_position = batch, samples, position
+        request, batch = (
+            (_Request(), load(iterator)) if epoch is None else self._take_batch(load, iterator, epoch, loop)
+        )
+        if loop is not None and torch.is_grad_enabled():
+            history.loaded_batch = batch
+            history.loaded_samples = history.loader_position = None
+            if epoch is not None:
+                history.loaded_samples = SampleSelection(request.indices, len(iterator._dataset), epoch.reload)
+                if length := epoch.count_batches(iterator):
+                    history.loader_position = iterator._num_yielded - 1, length
         return batch
+
+    def _take_batch(
+        self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch, loop: Loop | None
+    ) -> tuple[_Request, Any]:
+        """Return the epoch's next request, and its batch or a stand-in for that batch."""
+        if iterator._num_yielded:
+            epoch.source.is_training |= self._count_passes() > epoch.first_pass
+        request, batch = self._load_unless_deferred(load, iterator, epoch)
+        reload = partial(epoch.reload, request.indices, request.seed)
+        if request.is_deferred:
+            return request, epoch.source.make_stand_in(reload)
+        if request.seed and loop is not None and loop.may_skip:
+            epoch.source.learn_from(batch, len(request.indices), reload)
+        return request, batch
 
     def _load_unless_deferred(self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch) -> tuple[_Request, Any]:
         requests, batch = epoch.requests, None

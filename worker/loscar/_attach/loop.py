@@ -150,10 +150,12 @@ class Loop:
 
     @property
     def total_passes(self) -> int:
+        """Number of training passes, including those before joining."""
         return self._passes_before_joining + self.num_passes
 
     @property
     def may_skip(self) -> bool:
+        """Whether skipped passes are likely, because the run has finished, has other workers, or is ahead."""
         return self.splitter is None or self.splitter.has_peers or not self._weight
 
     def will_skip(self, distance: int) -> bool:
@@ -296,7 +298,7 @@ class Loop:
         """Let `owner` protect the files from now on, because the script's last saves follow the end of its loop."""
         if self._files is not None:
             owner.callback(self._files.close)
-            self._files.is_behind = bool
+            self._files.is_behind = lambda: False  # The old function refers to this loop and its model.
             self._files = None
 
     def close(self) -> None:

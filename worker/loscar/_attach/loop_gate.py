@@ -92,7 +92,7 @@ class LoopGate:
         self._probe: tuple[torch.Tensor, torch.Tensor] | None = None  # A parameter and its earlier norm.
         self._has_new_parameters = False  # Since `start`.
         all_threads = Patches()  # A script may load its batches in the background.
-        BatchLoading(all_threads, self.history, self._loop_for_loader)
+        BatchLoading(all_threads, self.history, self._prepare_loading)
         self._patches.callback(all_threads.close)
         _open_gates.append(self)
 
@@ -153,7 +153,8 @@ class LoopGate:
         self.history.num_questions += 1
         return not isinstance(self.loop, AskingLoop) or self.loop.has_ended or self.loop.should_compute(batch)
 
-    def _loop_for_loader(self) -> Loop | None:
+    def _prepare_loading(self) -> Loop | None:
+        """Restore the script's generators for a sampler, and return the loop if it runs in the calling thread."""
         if self._patches.thread_id != threading.get_ident():
             return None
         if isinstance(self.loop, AskingLoop) and torch.is_grad_enabled():

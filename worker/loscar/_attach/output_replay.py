@@ -51,7 +51,7 @@ STATE_CHECK_INTERVAL = 16
 FIRST_STATE_CHECKS = 4
 
 FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.25, 0.005
-"""After the first seconds of checks, further ones may take this fraction of the time. They visit every submodule."""
+"""The checks visit every submodule, so they may take only these seconds plus this fraction of the elapsed time."""
 
 MAX_RECORDED_BYTES = 1 << 20
 """A larger tensor is replayed as zeros, because keeping the logits through the backward pass could exhaust a GPU."""
@@ -234,6 +234,7 @@ def _unless_checkpointed(site: CallSite, random_numbers: AbstractContextManager[
 
 
 def _versions(value: Any) -> ItemsView[int, int]:
+    """Return the IDs and version counters of the ordinary tensors. Loading a stand-in adds a pair."""
     return {id(x): x._version for x in pytree.tree_leaves(value) if type(x) is Tensor and not x.is_inference()}.items()
 
 
