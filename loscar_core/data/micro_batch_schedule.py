@@ -75,7 +75,7 @@ class ScheduledWorker:
         settings: The script's settings, by name.
         are_settings_checked: Whether the settings have been compared with the run's.
         num_trained: Number of micro-batches that the worker has reported as trained.
-        num_unsent: Estimated number of those that no round has collected yet.
+        num_unsent: Estimated number of those that no round had collected when it lost its connection.
     """
 
     name: str
@@ -262,6 +262,7 @@ class MicroBatchScheduler:
         worker.report = self._last_report = report
         worker.reported_s = now
         worker.disconnected_s = None
+        worker.num_unsent = 0
         worker.has_trained |= bool(report.trained)
         worker.record_script(report)
         if is_returning:
@@ -372,13 +373,17 @@ class MicroBatchScheduler:
         candidate.num_queued += max(1.0, round(worker.count_micro_batches(stop - start)))
         self._recent.append((candidate.incarnation, stop - start))
 
-    def on_leave(self, incarnation: bytes, now: float, *, may_return: bool) -> None:
+    def on_leave(self, incarnation: bytes, now: float, num_unsent: int = 0, *, may_return: bool) -> None:
         """Stop assigning ticks to a worker. `release_departed` frees those that it holds."""
         worker = self.workers.get(incarnation)
-        if worker is not None:
-            worker.disconnected_s = now if may_return else now - self._heartbeat_s
-            if not may_return:
-                self.drop_unsent(worker)
+        if worker is None:
+            return
+        may_return &= not worker.report.is_interrupted
+        worker.disconnected_s = now if may_return else now - self._heartbeat_s
+        worker.num_unsent = num_unsent
+        # Without other workers, the run resumes from its checkpoint, and trains these micro-batches again.
+        if not may_return and any(other.disconnected_s is None for other in self.workers.values()):
+            self.drop_unsent(worker)
 
     def drop_unsent(self, worker: ScheduledWorker) -> None:
         self.drop(worker.num_unsent)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from torch import Tensor
 
 from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.protocol.checkpoint import SavedState
+from loscar_proto.system.processes import INTERRUPT_GRACE_S
 from loscar_server.checkpoint import CheckpointStore
 
 pytestmark = pytest.mark.timeout(300)
@@ -101,6 +104,23 @@ def test_script_that_ends_early_sends_all_of_its_steps(
     saved = machine.stop_server()
     assert (saved.micro_batches.done, saved.finish_reason) == (((0, 37 * TICKS_PER_STEP),), "")
     assert_holds_weights(saved, tmp_path / "fault.pt")
+
+
+@slow
+def test_one_interrupt_of_the_process_group_lets_a_script_send_for_long(processes: Processes, tmp_path: Path) -> None:
+    """Without a terminal, `loscar join` cannot know by itself whether the script has received the signal too."""
+    machine = Machine(processes, tmp_path, "sgd")
+    worker = machine.start(FAULT="wait", FAULT_STEP="37")
+    worker.wait_for_output("at the fault", DEADLINE_S)
+    machine.server.signal(signal.SIGSTOP)
+    try:
+        os.killpg(worker.pid, signal.SIGINT)
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.popen.wait(INTERRUPT_GRACE_S + 2)
+    finally:
+        machine.server.signal(signal.SIGCONT)
+    assert worker.wait(DEADLINE_S) == 130
+    assert machine.stop_server().replica.steps == 37
 
 
 @slow

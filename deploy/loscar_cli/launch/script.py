@@ -22,7 +22,13 @@ from pathlib import Path
 from typing import Any
 
 from loscar._attach import startup
-from loscar._attach.script_report import ATTACH_ENV_VAR, PARENT_LOCK_FILE, FinalModelRecord, no_optimizer_step_error
+from loscar._attach.script_report import (
+    ATTACH_ENV_VAR,
+    INTERRUPT_RECEIPT_FILE,
+    PARENT_LOCK_FILE,
+    FinalModelRecord,
+    no_optimizer_step_error,
+)
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
@@ -194,9 +200,10 @@ class ScriptWorkers:
 
     def stop(self, number: signal.Signals) -> None:
         """Pass on a signal that asks the workers to leave the run."""
-        self.stop_signal = self.stop_signal or number
         for worker in self._workers:
-            forward_signal(worker.process, number)
+            receipt = None if self.stop_signal else worker.report_dir / INTERRUPT_RECEIPT_FILE
+            forward_signal(worker.process, number, receipt)
+        self.stop_signal = self.stop_signal or number
 
     async def _wait(self) -> int:
         """Wait for all workers, and return the exit status of the first that failed, or 0."""

@@ -222,6 +222,11 @@ class MemberStats:
         if committed_round is not None:
             self.staleness = max(0, committed_round - heartbeat.round)
 
+    def count_micro_batches(self, steps: int) -> float:
+        """Return the usual number of micro-batches in so many of the worker's own steps."""
+        report = self.report
+        return steps * (report.work.batches / report.steps if report.work and report.steps else 1)
+
     def record_latency(self, seconds: float) -> None:
         self._latencies_s.append(seconds)
         self.latency_s = statistics.median(self._latencies_s)

@@ -246,11 +246,26 @@ class ServerState:
         self.effects.append(fx.MemberLeft(self.members.remove(member, reason, detail, self.now)))
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
-        self.micro_batches.on_leave(member.incarnation, self.now, may_return=may_return)
+        num_unsent = self.count_unsent_micro_batches(member)
+        self.micro_batches.on_leave(member.incarnation, self.now, num_unsent, may_return=may_return)
         self.accountant.progress_rate.restart()
         if member.stats.report.run_steps >= self.reported_steps:
             self.reported_steps = 0  # Its unsent steps may never arrive.
         self.handler.on_member_left(member, permanently=permanently)
+
+    def is_quarantined(self, member: Member) -> bool:
+        aggregator = self.handler.aggregator
+        return aggregator is not None and aggregator.weighting.guard.is_quarantined(member.name)
+
+    def count_unsent_micro_batches(self, member: Member) -> int:
+        """Estimate how many of a worker's micro-batches count as trained, although no round has collected them."""
+        aggregator, worker = self.handler.aggregator, self.micro_batches.workers.get(member.incarnation)
+        if aggregator is None or worker is None or aggregator.ended or self.is_quarantined(member):
+            return 0
+        record = aggregator.weighting.work.records.get(member.name)
+        if record is None or record.incarnation != member.incarnation:
+            return worker.num_trained
+        return round(member.stats.count_micro_batches(max(0, member.stats.report.steps - record.total_steps)))
 
     def future_deadlines(self, *times: float) -> list[float]:
         """Return the given times that are finite and have not passed yet."""

@@ -20,7 +20,7 @@ from loscar_core.data.micro_batches import (
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
 from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member, OneTimeWarning
-from loscar_core.server.phases.base import ServerPhase, ServerState
+from loscar_core.server.phases.base import ServerState
 
 NUM_COMPARED_STEPS = 4
 """Loops differ if this many steps in a row do. A single step may differ by chance."""
@@ -84,7 +84,8 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         worker.are_settings_checked = True
         worker.is_excluded = False
     has_other_values = reference is not worker and _compare_steps(server, member, worker, reference)
-    _count_lost_updates(server, member, worker, worker.num_trained - num_trained)
+    if server.is_quarantined(member):
+        scheduler.drop(worker.num_trained - num_trained)
     if scheduler.lead is not worker:
         _exclude_if_link_is_too_slow(server, member, worker)
     elif worker.has_trained and reference is not worker:
@@ -101,28 +102,6 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         work = max(shares.get(member.incarnation, 0.0), 1 / assignment.cells_per_step)
         server.handler.aggregator.weighting.work.work_per_step[member.name] = work
     return replace(assignment, loss=_loss_of_others(server, member, shares), has_other_values=has_other_values)
-
-
-def _count_lost_updates(server: ServerState, member: Member, worker: ScheduledWorker, num_new: int) -> None:
-    """Count the `num_new` micro-batches as dropped if they are, and estimate what the worker's failure would lose."""
-    worker.num_unsent = 0
-    if server.handler.aggregator is None or server.phase is ServerPhase.FINISHED or worker.report.is_interrupted:
-        return
-    weighting = server.handler.aggregator.weighting
-    record = weighting.work.records.get(member.name)
-    if weighting.guard.is_quarantined(member.name):
-        server.micro_batches.drop(num_new)
-    elif record is None or record.incarnation != member.incarnation:
-        worker.num_unsent = worker.num_trained
-    else:
-        unsent_steps = max(0, member.stats.report.steps - record.total_steps)
-        worker.num_unsent = round(count_micro_batches(member, unsent_steps))
-
-
-def count_micro_batches(member: Member, steps: int) -> float:
-    """Return the usual number of micro-batches in so many of a worker's own steps."""
-    report = member.stats.report
-    return steps * (report.work.batches / report.steps if report.work and report.steps else 1)
 
 
 def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the same command") -> ConfigError:
@@ -277,9 +256,10 @@ def find_reason_to_end(server: ServerState) -> str | None:
 def report_counts(server: ServerState) -> None:
     """Log the account of the run's micro-batches, on the server and on all workers."""
     for worker in server.micro_batches.workers.values():
-        if worker.disconnected_s is not None or worker.name in server.ending.lost_progress:
-            server.micro_batches.drop_unsent(worker)
-        worker.num_unsent = 0
+        server.micro_batches.drop_unsent(worker)
+    for member in server.members.workers():
+        if member.name in server.ending.lost_progress:
+            server.micro_batches.drop(server.count_unsent_micro_batches(member))
     counts = server.micro_batches.counts
     text = f"micro-batches: {counts.trained} trained, {counts.repeated} repeated, {counts.never_trained} never trained"
     if not server.micro_batches.loop_end:

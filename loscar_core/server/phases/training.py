@@ -398,7 +398,7 @@ class Training(PhaseHandler):
                 record = self.aggregator.weighting.work.records.get(name)
                 if name in by_name and record is not None:  # The steps of its trial are discarded too.
                     steps = record.update_steps + record.max_steps - record.total_steps
-                    self.server.micro_batches.drop(split_run.count_micro_batches(by_name[name], steps))
+                    self.server.micro_batches.drop(by_name[name].stats.count_micro_batches(steps))
             if name in by_name:
                 self.server.send(by_name[name], LogMessage(text, is_informational=not guard.is_quarantined(name)))
         for name in guard.find_diverged():
@@ -436,7 +436,7 @@ class Training(PhaseHandler):
             if self.aggregator.weighting.aggregation is Aggregation.MEAN:
                 continue  # The plain mean takes every update in full.
             if (member := self.members.names.by_name.get(late.name)) is not None:
-                self.server.micro_batches.drop(split_run.count_micro_batches(member, late.dropped_steps))
+                self.server.micro_batches.drop(member.stats.count_micro_batches(late.dropped_steps))
             total = min(totals.get(late.name, 0) + late.dropped_steps, MAX_DROPPED_STEPS)
             if late.name in totals or len(totals) < self.limits.max_workers:
                 totals[late.name] = total

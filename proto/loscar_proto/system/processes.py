@@ -39,8 +39,16 @@ def start_command(
     return subprocess.Popen([program, *arguments], env=environment, stdin=stdin, stdout=output, stderr=output)
 
 
-def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals) -> None:
-    """Send a signal that this process has received to its child, unless the terminal has already done so."""
+def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals, receipt: Path | None) -> None:
+    """Send a signal that this process has received to its child, unless the child has received it too.
+
+    The child creates the file `receipt` when it receives SIGINT.
+    """
+
+    def interrupt() -> None:
+        if receipt is None or not receipt.exists():
+            process.send_signal(number)
+
     # On Windows, all signals come from the console, which sends them to each of its processes.
     if sys.platform == "win32":
         return
@@ -48,7 +56,7 @@ def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals) -> 
         process.send_signal(number)
     elif not _is_in_foreground():
         # The sender may have signaled the whole process group, and a second SIGINT would cut the child's exit short.
-        timer = threading.Timer(INTERRUPT_GRACE_S, process.send_signal, [number])
+        timer = threading.Timer(INTERRUPT_GRACE_S, interrupt)
         timer.daemon = True
         timer.start()
 

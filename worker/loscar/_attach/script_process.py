@@ -20,7 +20,7 @@ from typing import Any
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
-from loscar._attach.script_report import ATTACH_ENV_VAR, PARENT_LOCK_FILE
+from loscar._attach.script_report import ATTACH_ENV_VAR, INTERRUPT_RECEIPT_FILE, PARENT_LOCK_FILE
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
@@ -101,6 +101,9 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
     def on_signal(number: int, frame: FrameType | None) -> bool:
         if attached.session is None or os.getpid() != pid:
             return True
+        if number == signal.SIGINT and not stop_signals:
+            with suppress(OSError):
+                joined_marker.with_name(INTERRUPT_RECEIPT_FILE).touch()
         stop_signals.append(number)
         attached.on_signal()
         if _is_synchronizing(frame):

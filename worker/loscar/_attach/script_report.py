@@ -19,6 +19,9 @@ STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
 PARENT_LOCK_FILE = "parent.lock"
 """A file that the process which has started the command keeps locked while it lives."""
 
+INTERRUPT_RECEIPT_FILE = "interrupted"
+"""A file with which the command tells that process that it has received SIGINT."""
+
 _FILE_NAME = "final-model.json"
 
 

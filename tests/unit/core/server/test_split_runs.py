@@ -379,3 +379,43 @@ def test_worker_that_has_never_trained_does_not_dilute_the_last_update() -> None
     weighting = server.machine.handler.aggregator.weighting
     weighting.work.records["w1"].history = [(0.0, 20)]  # Its steps are older than the window of the speeds.
     assert weighting._relative_speeds(["w1", "w2"]) == {"w1": 1.0, "w2": 0.0}
+
+
+@pytest.mark.parametrize("sent_steps", [1, 4])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_interrupted_worker_is_credited_only_with_the_steps_that_it_has_sent(sent_steps: int, is_killed: bool) -> None:
+    server = start(1, 2)
+    report(server, 1)
+    loop = MicroBatchReport(per_step=4, trained=micro_batches(0, 1, 2, 3), is_interrupted=True)
+    server.send(2, Heartbeat(0, 0, WorkerReport(steps=4), micro_batches=loop))
+    server.send(2, server.contribution(1.0, total_steps=sent_steps, update_steps=sent_steps))
+    server.contribute(1)
+    if is_killed:
+        server.drop(2)
+    else:
+        server.send(2, Leave(LeaveReason.LEFT))
+    assert server.machine.micro_batches.counts == (sent_steps, 0, 4 - sent_steps)
+
+
+def start_trial() -> ScriptedServer:
+    """Return a server that defers the large update of worker 2, who has trained 40 micro-batches."""
+    server = ScriptedServer(config={"steps": 100, "wire_dtype": WireDtype.INT4}).start(1, 2)
+    report(server, 1)
+    report(server, 2, trained=micro_batches(*range(40)))
+    for total_steps, size in (10, 1.0), (20, 1.0), (30, 100.0):
+        for peer, value in (1, 1.0), (2, size):
+            server.send(peer, server.contribution(value, total_steps=total_steps, update_steps=10, loss=1.0))
+    return server
+
+
+def test_steps_of_a_failed_trial_do_not_count_as_trained() -> None:
+    server = start_trial()
+    server.send(1, server.contribution(1.0, total_steps=40, update_steps=10, loss=1.0))
+    server.send(2, server.contribution(100.0, total_steps=40, update_steps=20, loss=50.0))
+    assert server.machine.micro_batches.counts == (20, 0, 20)
+
+
+def test_final_round_collects_a_deferred_update_with_eight_bits() -> None:
+    aggregator = start_trial().machine.handler.aggregator
+    assert aggregator is not None
+    assert aggregator.next_plan(stopping=True).wire_dtype is WireDtype.INT8
