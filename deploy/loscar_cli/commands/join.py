@@ -150,6 +150,8 @@ def _run_command(args: Namespace) -> int:
 
     async def train() -> int:
         async with monitor_run(first_shard, security, network["connect_timeout_s"]) as monitor:
-            return await workers.train(monitor)
+            config = monitor.status.config
+            with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):
+                return await workers.train(monitor)
 
     return event_loops.run(train())

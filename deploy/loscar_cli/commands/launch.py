@@ -181,37 +181,39 @@ def _has_checkpoint(run_dir: Path) -> bool:
 
 async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any]) -> int:
     """Run the server and the workers, and return the exit status of the training command."""
-    run_dir = args.output / selected.name
-    server = LocalServer(settings, run_dir / "logs" / "server.log")
-    child = await server.start()
-    # These imports take about as long as the server's start.
     from loscar_cli.launch.run_monitor import monitor_run
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
     from loscar_core.data.micro_batch_schedule import MicroBatchCounts
 
-    addresses = await child.read_announcement()
-    supervision = asyncio.create_task(server.supervise(), name="server")
-    try:
-        local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
-        script = ScriptOptions(
-            command=args.command,
-            name=settings["lead_worker"],
-            num_workers=options.read_workers(args),
-            model_path=run_dir / "model.safetensors",
-            log_dir=run_dir / "logs",
-            log_level=args.log_level,
-            environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
-            join={"extra_buffers": args.extra_buffers or []},
-        )
-        workers = ScriptWorkers(script)
+    run_dir = args.output / selected.name
+    server = LocalServer(settings, run_dir / "logs" / "server.log")
+    local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
+    script = ScriptOptions(
+        command=args.command,
+        name=settings["lead_worker"],
+        num_workers=options.read_workers(args),
+        model_path=run_dir / "model.safetensors",
+        log_dir=run_dir / "logs",
+        log_level=args.log_level,
+        environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
+        join={"extra_buffers": args.extra_buffers or []},
+    )
+    workers = ScriptWorkers(script)
+    seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
+    with workers.started(seed):  # The script imports PyTorch while the server starts.
+        addresses = await server.start()
+        supervision = asyncio.create_task(server.supervise(), name="server")
         supervision.add_done_callback(lambda _: workers.stop(signal.SIGTERM))
-        async with monitor_run(parse_server(local_url), ClientSecurity(), PORT_WAIT_S) as monitor:
-            _announce_start(args, selected, addresses)
-            status = await workers.train(monitor)
-            if not (monitor.is_finished or workers.stop_signal):
-                await _serve_other_workers(monitor, workers, supervision)
-    finally:
-        await _stop_server(server, supervision)
+        try:
+            async with monitor_run(parse_server(local_url), ClientSecurity(), PORT_WAIT_S) as monitor:
+                if (run_seed := int(monitor.status.config["seed"])) != seed and seed is not None:
+                    raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
+                _announce_start(args, selected, addresses)
+                status = await workers.train(monitor)
+                if not (monitor.is_finished or workers.stop_signal):
+                    await _serve_other_workers(monitor, workers, supervision)
+        finally:
+            await _stop_server(server, supervision)
     if monitor.is_finished:
         announce(f"Report: {run_dir / 'report.html'}")
         counts = monitor.status.micro_batches
@@ -253,9 +255,8 @@ async def _serve_other_workers(monitor: RunMonitor, workers: ScriptWorkers, supe
         "The script has ended on this machine, and the other machines continue. To train here again, run "
         "`loscar join -- COMMAND` in another terminal. Ctrl+C saves the run and pauses it."
     )
-    with ShutdownSignalHandler(lambda number, _: workers.stop(number)):
-        while has_other_workers() and not (monitor.is_finished or workers.stop_signal or supervision.done()):
-            await asyncio.wait([supervision], timeout=POLL_INTERVAL_S)
+    while has_other_workers() and not (monitor.is_finished or workers.stop_signal or supervision.done()):
+        await asyncio.wait([supervision], timeout=POLL_INTERVAL_S)
     await monitor.summarize()
 
 

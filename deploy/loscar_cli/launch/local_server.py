@@ -35,10 +35,10 @@ class LocalServer:
         self._children = ChildProcesses()
         self._is_stopping = False
 
-    async def start(self) -> ChildProcess:
-        """Start the server and return its process, which announces the addresses of `loscar server --json`."""
+    async def start(self) -> Any:
+        """Start the server, and return the addresses that `loscar server --json` announces when it is ready."""
         self._child = await self._children.start("loscar_cli server", self._settings, self._log_file, read_stdout=True)
-        return self._child
+        return await self._child.read_announcement()
 
     async def supervise(self) -> None:
         """Return when the server has exited in an orderly way.
@@ -61,7 +61,6 @@ class LocalServer:
                 log.warning("the server was killed; starting it again from its checkpoint")
                 num_restarts += 1
                 await self.start()
-                await self._child.read_announcement()
                 if self._is_stopping:  # The request may have reached the previous process.
                     self._child.process.terminate()
 

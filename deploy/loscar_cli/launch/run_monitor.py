@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 
 from loscar._sync.retry_policy import RetryPolicy
 from loscar_cli.log_format import announce
@@ -16,6 +18,7 @@ from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
+from loscar_proto.system.claims import try_claim
 
 POLL_INTERVAL_S = 1.0
 
@@ -30,13 +33,12 @@ class RunMonitor:
     """Polls the status of one run. Create it with `monitor_run`.
 
     Attributes:
-        key: A string that tells the run from others with the same name.
         status: The latest status of the run.
         own_names: The workers of this machine, which announce their own arrival and departure.
     """
 
     def __init__(self, client: AdminClient, server: str, status: RunStatus) -> None:
-        self.key = (server.fingerprint if isinstance(server, JoinUrl) else server) + status.run_id
+        self._key = (server.fingerprint if isinstance(server, JoinUrl) else server) + status.run_id
         self.status = status
         self.own_names: list[str] = []
         self._client = client
@@ -46,6 +48,11 @@ class RunMonitor:
     @property
     def is_finished(self) -> bool:
         return self.status.phase == ServerPhase.FINISHED.value
+
+    def try_claim_name(self, name: str) -> bool:
+        """Reserve a worker's name if it is free. The status lacks workers that another command is still starting."""
+        taken = {self.status.lead_worker, *(member.name for member in self.status.members)}
+        return name not in taken and try_claim(Path(tempfile.gettempdir()), self._key + name)
 
     async def refresh(self) -> None:
         """Update the status if the server answers. The workers report outages and decide when to give up."""

@@ -15,27 +15,19 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import count, islice
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
-from loscar._attach import startup
-from loscar._attach.script_report import (
-    ATTACH_ENV_VAR,
-    INTERRUPT_RECEIPT_FILE,
-    PARENT_LOCK_FILE,
-    FinalModelRecord,
-    no_optimizer_step_error,
-)
+from loscar._attach import script_report, startup
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
 from loscar_cli.launch.script_result import log_final_model, resolve_model_path
 from loscar_cli.log_format import announce
 from loscar_core.errors import ConfigError
-from loscar_core.server.status import RunStatus
 from loscar_proto.system.claims import try_claim
 from loscar_proto.system.files import lock_exclusively
 from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
@@ -112,59 +104,68 @@ class ScriptWorkers:
         self._model_path = resolve_model_path(options.model_path)
         self._environments = plan_worker_environments(options.command, options.num_workers)
         self._workers: list[_Worker] = []
+        self._server_locks = ExitStack()
 
-    async def train(self, monitor: RunMonitor) -> int:
-        """Run the workers until they exit, summarize the run if it has finished, and return the exit status.
+    @contextmanager
+    def started(self, seed: int | None, monitor: RunMonitor | None = None) -> Iterator[None]:
+        """Start the workers, which wait for `train` once they have imported PyTorch. Raises ConfigError on failure.
 
-        Raises:
-            ConfigError: If the command cannot be started, or exits successfully without having joined.
-            ResourceError: If the final model could not be saved.
+        Args:
+            seed: The seed of a run that splits the work. Other workers must read different batches, and get None.
+            monitor: Shows which names are taken. It is needed unless the options give a name.
         """
         if not try_claim(Path.cwd(), repr(self._options.command)) or len(self._environments) > 1:
             log.info(
                 "several workers run this command in the same directory. The checkpoints of Transformers and "
                 "Lightning are kept apart; if the script saves other files, give each worker its own path for them"
             )
-        monitor.own_names = list(islice(self._iter_free_names(monitor), len(self._environments)))
-        with ExitStack() as stack:
-            stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
-            for name, environment in zip(monitor.own_names, self._environments, strict=True):
-                self._workers.append(self._start(name, environment, monitor.status, stack))
-            first = self._workers[0]
-            lacks_hook = stack.enter_context(warn_about_missing_hook(first.process.pid, first.joined_marker.exists))
+        base = self._options.name or socket.gethostname().partition(".")[0]
+        names: Iterator[str] = chain([base], (f"{base}-{number}" for number in count(2)))
+        if monitor is not None and not self._options.name:
+            names = filter(monitor.try_claim_name, names)
+        with ExitStack() as stack, self._server_locks, ShutdownSignalHandler(lambda number, _: self.stop(number)):
+            for environment, name in zip(self._environments, names, strict=False):
+                self._workers.append(self._start(name, environment, seed and seed % 2**32, stack))
+            yield
+
+    async def train(self, monitor: RunMonitor) -> int:
+        """Run the workers until they exit, summarize the run if it has finished, and return the exit status.
+
+        Raises:
+            ConfigError: If the command exits successfully without having joined.
+            ResourceError: If the final model could not be saved.
+        """
+        monitor.own_names = [worker.name for worker in self._workers]
+        for name in monitor.own_names:
+            monitor.try_claim_name(name)
+        self._server_locks.close()
+        first = self._workers[0]
+        with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
             status = await self._wait()
-            if status == 0 and not first.joined_marker.exists():
-                if lacks_hook.is_set():
-                    raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
-                raise no_optimizer_step_error()
-            is_early_failure = status and self.stop_signal is None and monitor.status.step < EARLY_FAILURE_STEPS
-            if is_early_failure and VISIBLE_DEVICES in self._environments[0]:
-                log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
-            record = FinalModelRecord.read(first.report_dir)
+        if status == 0 and not first.joined_marker.exists():
+            if lacks_hook.is_set():
+                raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
+            raise script_report.no_optimizer_step_error()
+        is_early_failure = status and self.stop_signal is None and monitor.status.step < EARLY_FAILURE_STEPS
+        if is_early_failure and VISIBLE_DEVICES in self._environments[0]:
+            log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
         await monitor.summarize()
+        record = script_report.FinalModelRecord.read(first.report_dir)
         log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
         return status
 
-    def _iter_free_names(self, monitor: RunMonitor) -> Iterator[str]:
-        base = self._options.name or socket.gethostname().partition(".")[0]
-        taken = {monitor.status.lead_worker, *(member.name for member in monitor.status.members)}
-        for number in count(1):
-            name = base if number == 1 else f"{base}-{number}"
-            # The status does not list the workers that another command on this machine is still starting.
-            is_free = name not in taken and try_claim(Path(tempfile.gettempdir()), monitor.key + name)
-            if is_free or self._options.name:
-                yield name
-
-    def _start(self, name: str, variables: Mapping[str, str], status: RunStatus, stack: ExitStack) -> _Worker:
+    def _start(self, name: str, variables: Mapping[str, str], seed: int | None, stack: ExitStack) -> _Worker:
         options = self._options
         report_dir = Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True))
         )
-        with suppress(OSError):  # The worker leaves the run when this process dies and so releases the lock.
-            lock_exclusively(stack.enter_context((report_dir / PARENT_LOCK_FILE).open("wb")).fileno())
+        for file, owner in (
+            (script_report.PARENT_LOCK_FILE, stack),
+            (script_report.SERVER_LOCK_FILE, self._server_locks),
+        ):
+            with suppress(OSError):
+                lock_exclusively(owner.enter_context((report_dir / file).open("wb")).fileno())
         is_first = not self._workers
-        # Workers that train at their own pace must read different batches, so only a split run is seeded.
-        seed = int(status.config["seed"]) % 2**32 if status.config["split_work"] else None
         settings = {
             "exit_on_finish": options.exit_on_finish,
             "options": {**options.join, "name": name},
@@ -181,7 +182,7 @@ class ScriptWorkers:
             **os.environ,
             **options.environment,
             **variables,
-            ATTACH_ENV_VAR: json.dumps(settings),
+            script_report.ATTACH_ENV_VAR: json.dumps(settings),
             "PYTHONPATH": os.pathsep.join([*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
             "GRPC_ENABLE_FORK_SUPPORT": "0",
         }
@@ -201,7 +202,7 @@ class ScriptWorkers:
     def stop(self, number: signal.Signals) -> None:
         """Pass on a signal that asks the workers to leave the run."""
         for worker in self._workers:
-            receipt = None if self.stop_signal else worker.report_dir / INTERRUPT_RECEIPT_FILE
+            receipt = None if self.stop_signal else worker.report_dir / script_report.INTERRUPT_RECEIPT_FILE
             forward_signal(worker.process, number, receipt)
         self.stop_signal = self.stop_signal or number
 

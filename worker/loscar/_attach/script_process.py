@@ -20,13 +20,13 @@ from typing import Any
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
-from loscar._attach.script_report import ATTACH_ENV_VAR, INTERRUPT_RECEIPT_FILE, PARENT_LOCK_FILE
+from loscar._attach.script_report import ATTACH_ENV_VAR, INTERRUPT_RECEIPT_FILE, PARENT_LOCK_FILE, SERVER_LOCK_FILE
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_proto.rpc.address import format_address
-from loscar_proto.system.processes import terminate_when_unlocked
+from loscar_proto.system.processes import terminate_when_unlocked, wait_until_unlocked
 
 log = logging.getLogger("loscar.worker")
 
@@ -51,6 +51,7 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
     # The parent process prints the server's warnings, from the run's status.
     log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
     joined_marker = Path(settings.pop("joined"))
+    wait_until_unlocked(joined_marker.with_name(SERVER_LOCK_FILE))
     serve_metrics = None
     if address := settings.pop("metrics", None):
         from loscar.metrics import WorkerMetrics
