@@ -189,7 +189,9 @@ class PackedCodec(Codec):
             levels = target if is_in_place else np.zeros(groups * self.group_size, np.float32)
             # Every byte is in the table; the default mode would copy the output.
             entries = levels[: code_bytes.size * self._codes_per_byte].view(self._table.dtype)
-            table_rows = code_bytes + offsets[first : first + groups].repeat(self._group_bytes)[: code_bytes.size]
+            table_rows = code_bytes.astype(np.intp)
+            if self.bits < 4:
+                table_rows += offsets[first : first + groups].repeat(self._group_bytes)[: code_bytes.size]
             self._table.take(table_rows, out=entries, mode="clip")
             block = levels.reshape(groups, self.group_size)
             if self.bits < 4:

@@ -60,7 +60,10 @@ class MemoryPolicy:
         large = num_parameters > limits.large_model_size
         very_large = num_parameters >= limits.very_large_model_size
         final_round_count = max(limits.large_model_size, ceil_div(num_parameters, MAX_FINAL_ROUNDS))
-        preferred_length = PREFERRED_SWEEP_LENGTH_LARGE_MODEL if large else MIN_SWEEP_LENGTH
+        # Smaller rounds would cost more CPU time than their memory is worth.
+        preferred_length = min(
+            PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MIN_SWEEP_LENGTH * num_parameters // final_round_count
+        )
         return MemoryPolicy(
             works_in_ranges=large,
             residual_on_disk=large,

@@ -538,8 +538,9 @@ class WorkerStateMachine:
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
     def _allocate_snapshot(self, catch_up: CatchUp) -> IncomingSnapshot:
-        # The first download becomes the replica. Later ones are additional copies, for which memory may be too scarce.
-        on_disk = self.run.initialized and self.memory_policy.spills_to_disk and not catch_up.is_empty
+        # A first download of everything becomes the replica. Others are copies, for which memory may be too scarce.
+        is_copy = self.run.initialized or count_values(catch_up.stale) < self.replica.vector.size
+        on_disk = is_copy and self.memory_policy.spills_to_disk and not catch_up.is_empty
         allocate = self.array_pool.allocate_on_disk if on_disk else lambda size: np.empty(size, np.float32)
         return IncomingSnapshot(catch_up, self.replica, allocate, self._make_round, is_first=not self.run.initialized)
 

@@ -268,8 +268,8 @@ class ParameterService:
         machine, fixed_dtype = self.machine, self.machine.config.wire_dtype
         if machine.replica is None or self._kernel_loader.ident is not None:
             return
-        # The policy's threshold suits about four workers, but the server decodes the values of all.
-        num_values = machine.replica.vector.size * max(1, len(machine.members) // 4)
+        # The policy's threshold suits a worker, but the server decodes the values of all.
+        num_values = machine.replica.vector.size * len(machine.members)
         may_pack = fixed_dtype is None or isinstance(fixed_dtype.codec, PackedCodec)
         if may_pack and MemoryPolicy.for_model(num_values, machine.limits.sizes).compiles_codecs:
             self._kernel_loader.start()

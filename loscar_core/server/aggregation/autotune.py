@@ -71,6 +71,9 @@ Such a run has a fixed number of steps, so all CPU time for averaging delays its
 its server usually shares a machine with a worker.
 """
 
+SWEEP_FRACTION_OF_STEPS, MAX_GROWN_SWEEP_STEPS = 1 / 32, 11.6
+"""That duration grows with the steps so far, because the model changes fastest at the beginning of its training."""
+
 MIN_SWEEP_STEPS_LARGE_MODEL = 1 / MAX_COPY_FRACTION_PER_STEP + 0.618
 """Minimum duration of a sweep in steps, if workers copy only a fraction of the model between two steps.
 
@@ -116,11 +119,13 @@ class WorkerSpeedEstimator:
     """Estimates a worker's speed from the reports in its heartbeats.
 
     Attributes:
+        steps: The worker's optimizer steps so far.
         step_s: Seconds per optimizer step, excluding waits; None if not known yet.
         overhead_s: Seconds of sync overhead in the training thread per contribution; 0 if not known yet.
     """
 
     def __init__(self) -> None:
+        self.steps = 0
         self.step_s: float | None = None
         self.overhead_s = 0.0
         self._window_start: WorkerReport | None = None
@@ -142,6 +147,7 @@ class WorkerSpeedEstimator:
 
     def on_report(self, report: WorkerReport) -> None:
         """Update the estimates with a heartbeat's report."""
+        self.steps = report.steps
         previous_s = self._reports[-1].elapsed_s if self._reports else 0.0
         if report.elapsed_s > previous_s + 1e-3:
             self._reports.append(report)
@@ -164,7 +170,8 @@ class WorkerSpeedEstimator:
 class _RoundTimer:
     """Measures the duration of regular rounds, and schedules the auto-tuner's decisions."""
 
-    def __init__(self) -> None:
+    def __init__(self, first_delay_s: float) -> None:
+        self._first_delay_s = first_delay_s
         self._durations_s: deque[float] = deque(maxlen=TUNING_INTERVAL_ROUNDS)  # Since the round size last changed.
         self._rounds_since_decision = 0
         self._last_decision_s: float | None = None
@@ -174,7 +181,7 @@ class _RoundTimer:
     def start(self, now: float) -> None:
         """Start the wait for the first decision. Later calls do nothing."""
         if self._last_decision_s is None:
-            self._last_decision_s = now + FIRST_TUNING_DELAY_S - TUNING_INTERVAL_S
+            self._last_decision_s = now + self._first_delay_s - TUNING_INTERVAL_S
 
     def record(self, duration_s: float) -> None:
         """Record the duration of a round with the current settings, excluding its pause."""
@@ -237,8 +244,9 @@ class AutoTuner:
         self._tunes_density = fixed_count is None
         self._tunes_dtype = config.wire_dtype is None
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
-        self._min_sweep_steps = MIN_SWEEP_STEPS_SPLIT_WORK if config.split_work else MIN_SWEEP_STEPS
-        self._timer = _RoundTimer()
+        self._splits_work = config.split_work
+        # Workers that split a script's work report their speeds with every request for more.
+        self._timer = _RoundTimer(TUNING_INTERVAL_S if config.split_work else FIRST_TUNING_DELAY_S)
         self._has_reported = False
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
@@ -303,7 +311,11 @@ class AutoTuner:
 
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
         is_prefetch_limited = self._policy.works_in_ranges and self._tunes_density
-        min_sweep_s = (MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else self._min_sweep_steps) * (step_s or 0.0)
+        min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
+        if self._splits_work:
+            grown_steps = SWEEP_FRACTION_OF_STEPS * max((speed.steps for speed in speeds), default=0)
+            min_steps = max(min_steps, MIN_SWEEP_STEPS_SPLIT_WORK, min(grown_steps, MAX_GROWN_SWEEP_STEPS))
+        min_sweep_s = min_steps * (step_s or 0.0)
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
@@ -363,7 +375,9 @@ class AutoTuner:
         if current > 0 and budget_used(current) > margin:
             fast_enough = [index for index in range(1, current) if budget_used(index) <= margin]
             return dtypes[max(fast_enough, default=0)]
-        if current + 1 < len(dtypes) and budget_used(current + 1) * margin < 1:
+        # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script's end.
+        widest = WireDtype.INT8 if self._splits_work else WireDtype.FLOAT32
+        if current < dtypes.index(widest) and budget_used(current + 1) * margin < 1:
             return dtypes[current + 1]
         return self.wire_dtype
 

@@ -52,6 +52,9 @@ LONG_ROW_EXPONENTS, SHORT_ROW_EXPONENTS = (7 / 8, 4), (1 / 2, 3)
 
 MIN_LONG_ROW = 128
 
+MIN_VOCABULARY_ROWS = 30_000
+"""A matrix with this many rows is an embedding table or an output layer. Whitening it would only cost CPU time."""
+
 MAX_GAIN = 2.0
 """The limit b for aggregates of at least 16 steps. With fewer steps, a gain acts like a higher learning rate."""
 
@@ -168,7 +171,7 @@ class MatrixIndex:
         for spec, start in zip(layout.parameters, tensor_offsets(layout.parameters), strict=False):
             tensor, first, _ = spec.origin()
             shape = [side for side in tensor.shape if side != 1]
-            if len(shape) > 1 and spec.size:
+            if len(shape) > 1 and spec.size and shape[0] < MIN_VOCABULARY_ROWS:
                 width = row_width(shape)
                 self._matrices.append(MatrixSpan(start, start + spec.size, width, first % width))
         self._stops = [matrix.stop for matrix in self._matrices]

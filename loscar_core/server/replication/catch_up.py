@@ -33,7 +33,7 @@ from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.aggregate_log import AggregateLog
 from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer
-from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.rounds.sync_aggregator import Pace, SyncAggregator
 from loscar_core.server.run_clock import RunClock
 
 FAST_OUTBOX_DRAIN_S = 0.05
@@ -66,6 +66,7 @@ class CatchUpSender:
         self._sizes = aggregator.limits.sizes
         self._avoids_snapshots = aggregator.memory_policy.spills_to_disk
         self._num_values = aggregator.replica.vector.size + aggregator.replica.buffers.size
+        self._initial_checksum = aggregator.replica.digest if aggregator.replica.position.round == 0 else None
 
     # --- The beginning of a catch-up ------------------------------------------------------------------------
 
@@ -74,9 +75,12 @@ class CatchUpSender:
         state = self._aggregator.aggregator_for(member).replica
         worker_round = hello.position.round
         if worker_round == 0:
-            # Before the first commit, a new worker with the initial model lacks nothing.
-            has_same_model = state.position.round == 0 and hello.vector_checksum == state.digest
-            return self.catch_up(member, now, is_usable=has_same_model)
+            # A new worker with the initial model lacks only what the rounds have changed.
+            has_rounds = state.position.round > 0
+            is_usable = hello.vector_checksum == self._initial_checksum and not (has_rounds and hello.has_model_state)
+            # A lone worker's open round holds many steps, without which the new worker should not begin.
+            pending = self._aggregator.open_round if has_rounds and self._aggregator.pace is Pace.LONE_WORKER else None
+            return self.catch_up(member, now, 0, [pending.plan] if pending else [], is_usable=is_usable)
         base_round = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
         if state.digest_at_position(hello.position) not in (None, hello.digest):
             return [_report_differing_copy(member, worker_round), *self.catch_up(member, now)]
@@ -110,7 +114,7 @@ class CatchUpSender:
 
         Args:
             base_round: Last round that the worker's replica has in common with the server's.
-            abandoned: Plans of the worker's rounds after `base_round`, which the run has abandoned.
+            abandoned: Further rounds whose coordinates are sent, such as the worker's that the run has abandoned.
             is_usable: Whether the catch-up may build on the worker's replica. If not, it sends the whole model, unless
                 it can continue an interrupted catch-up.
         """

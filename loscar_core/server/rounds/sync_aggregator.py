@@ -50,6 +50,9 @@ ROUND_RATE_MARGIN = 2.0
 LONE_WORKER_PAUSE_S = 5.0
 """Time between the rounds of a lone worker, which only keep the checkpoints and downloads current."""
 
+NUM_SMALL_LONE_ROUNDS = 3
+"""The first rounds leave most weights alone, so that a machine which starts a little later need not download them."""
+
 DRAINING_SWEEPS = 4.0
 """Sweeps of contributions after which a worker has sent its last step, including most of the quantization error."""
 
@@ -151,7 +154,10 @@ class SyncAggregator(Aggregator):
         previous, self.pace = self.pace, self.choose_pace()
         config, size = self.config, self.replica.vector.size
         if self.pace is Pace.LONE_WORKER:
-            config = replace(config, density=self.memory_policy.final_round_count / size, wire_dtype=WireDtype.FLOAT32)
+            count = self.memory_policy.final_round_count
+            if self.replica.position.round < NUM_SMALL_LONE_ROUNDS:
+                count = min(count, self.limits.sizes.min_bucket_size)
+            config = replace(config, density=count / size, wire_dtype=WireDtype.FLOAT32)
         if self.pace is not Pace.TUNED:
             self.tuner = AutoTuner(replace(config, sync_interval_s=LONE_WORKER_PAUSE_S), size, self.limits.sizes)
         elif previous is not Pace.TUNED:

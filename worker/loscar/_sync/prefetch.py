@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
+from math import ceil
 from typing import NamedTuple
 
 from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
@@ -240,7 +241,7 @@ class Prefetcher:
         offsets = range(1 if self._awaiting_copy is None else 0, self._rate.rounds_to_prefetch + 1)
         is_limited = self._engine.memory_policy.works_in_ranges
         if is_limited:  # If rounds are frequent enough to reach the limit, the open round does not wait for its copy.
-            limit = int(MAX_COPY_FRACTION_PER_STEP * rounds_to_cover_model(num_parameters, plan.count))
+            limit = ceil(MAX_COPY_FRACTION_PER_STEP * rounds_to_cover_model(num_parameters, plan.count))
             offsets = range(offsets.start, min(offsets.stop, limit + 1))[-limit:]
         plans = [canonical_round_plan(plan, num_parameters, offset) for offset in offsets]
         self.prefetch_requests = {key: self.prepare_selection(key) for key in plans}
