@@ -1,6 +1,6 @@
 """The sizes of buckets, messages and copy blocks, and the thresholds that select a memory policy.
 
-Every real run uses the defaults. Tests and `loscar plan` pass smaller values, so that a tiny model exercises the same
+Every real run uses the defaults. Tests pass smaller values, so that a tiny model exercises the same
 code paths as a large one. Sizes count values (coordinates) unless their name ends in `_bytes`.
 """
 

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from cluster import Cluster
+from proxy_task import PROXY_SIZE, ProxyTask
 
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.split_run import on_micro_batch_report
 from loscar_lab.netem.link_spec import LinkSpec
-from loscar_lab.plan.run_estimator import ClusterScenario, WorkerGroup, estimate_run
+from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan
+from loscar_lab.simulator.simulator import Simulation
+from loscar_lab.simulator.worker_state import SimulatedWorker
 
 
 @pytest.mark.parametrize(("link", "num_stragglers"), [("rtt=100ms,rate=100mbit", 0), ("rtt=100ms,rate=1mbit", 1)])
@@ -35,5 +41,35 @@ def test_worker_that_reports_before_the_lead_gets_no_work_until_its_settings_are
 
 
 def count_stragglers(*links: str) -> int:
-    groups = tuple(WorkerGroup(2.0, LinkSpec.parse(link)) for link in links)
-    return estimate_run(ClusterScenario(14_000_000, groups, RunConfig(split_work=True))).num_stragglers
+    specs, config = tuple(map(LinkSpec.parse, links)), RunConfig(split_work=True, duration_s=200)
+    plan = SimulationPlan(ProxyTask(), config, len(links), specs, (0.7,) * len(links), payload_scale=4e6 / PROXY_SIZE)
+    merges: list[SimulatedMerge] = []
+    Simulation(plan, on_merge=merges.append).run()
+    return len({merge.worker for merge in merges if merge.record.kind == "async"})
+
+
+class LateJoinerSimulation(Simulation):
+    """A simulation whose second worker starts while the run is under way."""
+
+    def _start_worker(self, worker: SimulatedWorker) -> None:
+        self._events.call_later(10.0 * worker.index, partial(super()._start_worker, worker))
+
+
+@pytest.mark.parametrize("link", ["rate=40mbit", "rtt=300ms,rate=40mbit"])
+def test_simulated_worker_downloads_a_large_model_once_while_rounds_go_on(link: str) -> None:
+    """A real server queues the next chunk when the previous one has left, and sends rounds between the chunks."""
+    size = 20_000_000
+    plan = SimulationPlan(
+        ProxyTask(identical_models=False),
+        RunConfig(duration_s=45, density=1 / 32, wire_dtype=WireDtype.INT2, sync_interval_s=0.3),
+        2,
+        (LinkSpec.parse("rate=1gbit"), LinkSpec.parse(link)),
+        (0.5, 0.5),
+        limits=ServerLimits(min_workers=1, start_delay_s=0.0),
+        payload_scale=size / PROXY_SIZE,
+    )
+    merges: list[SimulatedMerge] = []
+    LateJoinerSimulation(plan, on_merge=merges.append).run()
+    own = [merge for merge in merges if merge.worker == 1 and merge.record.kind == "train" and merge.record.steps]
+    assert own, "the worker takes part before the run ends"
+    assert 4 * size < own[-1].wire_down < 2 * 4 * size

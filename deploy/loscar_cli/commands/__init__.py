@@ -83,7 +83,7 @@ COMMAND_GROUPS = {
         ),
         "plan": Command(
             "estimate bandwidth and memory",
-            main_options=("--params", "--step-time", "--workers", "--slowdown", "--link"),
+            main_options=("--params", "--step-time", "--workers", "--link"),
             examples=("loscar plan --params 124M --step-time 500ms --link rtt=50ms,rate=20mbit",),
             arguments="--params N --step-time TIME [OPTIONS]",
         ),

@@ -1,81 +1,97 @@
-"""`loscar plan`: predicts the settings that a run will choose for given links, and its cost."""
+"""`loscar plan`: estimates how often a run averages its model, and the traffic and memory that it needs.
+
+The server's auto-tuner chooses the settings, from round times that follow from the link. The estimate assumes equal
+workers and ignores CPU time, so a large model on a fast link is averaged less often than predicted.
+"""
 
 from __future__ import annotations
 
-import logging
-import sys
+import math
 from argparse import ArgumentParser, Namespace
 from dataclasses import replace
-from itertools import groupby
-from typing import TYPE_CHECKING
+from typing import Any
 
 from loscar_cli import options
-from loscar_cli.extras import require_package
 from loscar_cli.strict_json import print_json
+from loscar_core.protocol.buckets import make_buckets
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.messages import WorkerReport
+from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.protocol.round_plan import plan_round
+from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
+from loscar_core.server.traffic_estimate import DAY_S
+from loscar_core.units import format_bytes, format_duration
+from loscar_lab.netem.link_spec import LinkSpec
 
-if TYPE_CHECKING:
-    from loscar_lab.plan.run_estimator import ClusterScenario
-
-CONFIG_OPTIONS = ("method", "density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps")
+TUNING_ROUNDS = 20
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    from loscar_core.protocol.config import RunConfig
-
     parser.add_argument("--params", metavar="D", required=True, help="trainable parameters of the model, such as 124M")
     parser.add_argument("--step-time", metavar="TIME", required=True, help="time of one optimizer step without LOSCAR")
-    parser.add_argument(
-        "--link",
-        metavar="SPEC",
-        default=options.DEFAULT_LINK,
-        help="link of all workers, or one per worker separated by ;",
-    )
-    text = "the server's own link, which all workers share (default: unlimited)"
-    parser.add_argument("--server-link", metavar="SPEC", help=text)
+    parser.add_argument("--link", metavar="SPEC", default=options.DEFAULT_LINK, help="link of each worker")
+    parser.add_argument("--server-link", metavar="SPEC", default="none", help="the server's link, which workers share")
     parser.add_argument("--workers", metavar="N", default="4", help="number of workers")
-    parser.add_argument("--slowdown", metavar="F[,F…]", default="1", help="how many times slower each worker is")
     text = "plan for machines that train at their own pace, instead of splitting a script's batches"
     parser.add_argument("--no-split-work", action="store_true", help=text)
     options.add_json_option(parser)
-    options.add_dataclass_options(parser.add_argument_group("fixed settings"), RunConfig, *CONFIG_OPTIONS)
+    options.add_dataclass_options(parser, RunConfig, "density", "wire_dtype", "sync_interval")
 
 
-def read_scenario(args: Namespace) -> ClusterScenario:
-    """Describe the model, workers and links to estimate from the options. Raises ConfigError for invalid values."""
-    from loscar_lab.netem.link_spec import LinkSpec, parse_links
-    from loscar_lab.plan.run_estimator import ClusterScenario, WorkerGroup, divide_server_bandwidth
-
-    count = options.parse_int("--workers", args.workers, 1, 1 << 16)
-    step_s = options.parse_seconds("--step-time", args.step_time, positive=True)
-    server_link = None if args.server_link is None else LinkSpec.parse(args.server_link)
-    links = [
-        link if server_link is None else divide_server_bandwidth(link, server_link, count)
-        for link in parse_links(args.link, count)
-    ]
-    workers = zip(options.parse_slowdowns(args.slowdown, count), links, strict=True)
-    groups = [WorkerGroup(step_s * factor, link, len(list(members))) for (factor, link), members in groupby(workers)]
-    return ClusterScenario(
-        options.parse_int("--params", args.params, 1, 1 << 40),
-        tuple(groups),
-        replace(options.read_run_config(args), split_work=not args.no_split_work),
-        server_link,
+def estimate_run(args: Namespace) -> dict[str, Any]:
+    """Return the estimate, in seconds and in bytes per direction. Raises ConfigError for invalid options."""
+    size = options.parse_int("--params", args.params, 1, 1 << 36)
+    workers = options.parse_int("--workers", args.workers, 1, 1 << 16)
+    config = replace(options.read_run_config(args), split_work=not args.no_split_work)
+    link, server = LinkSpec.parse(args.link), LinkSpec.parse(args.server_link)
+    up, down = (
+        min(own.rate_bytes_per_s or math.inf, (shared.rate_bytes_per_s or math.inf) / workers)
+        for own, shared in ((link.up, server.down), (link.down, server.up))
     )
+    step_s = options.parse_seconds("--step-time", args.step_time, positive=True) / (workers if config.split_work else 1)
+    speed = WorkerSpeedEstimator()
+    speed.on_report(WorkerReport(rtt_s=link.rtt_s + server.rtt_s))
+    speed.step_s = step_s
+    tuner = AutoTuner(config, size, TransferSizes())
+
+    def round_s() -> float:  # The faster direction overlaps with the slower one, except for one bucket.
+        first_bucket = make_buckets(tuner.count)[0].size / tuner.count
+        return tuner.pause_s + speed.rtt_s + tuner.round_bytes * (1 / min(up, down) + first_bucket / max(up, down))
+
+    for _ in range(TUNING_ROUNDS):
+        plan = plan_round(config, size, TransferSizes(), 1, tuner.count, tuner.wire_dtype, stopping=False)
+        tuner.on_commit(plan, round_s(), now=0.0)
+        tuner.autotune([speed], now=0.0)
+    sweep_s = max(step_s, round_s() * size / tuner.count)
+    bytes_per_day = tuner.round_bytes * size / tuner.count * DAY_S / sweep_s
+    # Beside the global model and a copy for downloads, the server has its residual and momentum in memory or in files.
+    server_vectors = 2 if MemoryPolicy.for_model(size).residual_on_disk else 4
+    return {
+        "density": tuner.count / size,
+        "wire_dtype": tuner.wire_dtype.value,
+        "seconds_per_coordinate": sweep_s,
+        "steps_per_coordinate": sweep_s / step_s,
+        "worker_bytes_per_day": bytes_per_day,
+        "server_bytes_per_day": workers * bytes_per_day,
+        "worker_memory_bytes": 4 * size + 40 * tuner.count + 3 * tuner.round_bytes,  # A replica and a few rounds.
+        "server_memory_bytes": 4 * server_vectors * size + 16 * tuner.count + (workers + 2) * tuner.round_bytes,
+        "download_seconds": 4 * size / down,
+    }
 
 
 def run(args: Namespace) -> int:
-    require_package("torch", "lab")
-    from loscar_cli.monitor.display import make_console
-    from loscar_lab.plan.estimate_output import plan_to_json, print_plan
-    from loscar_lab.plan.run_estimator import estimate_run
-
-    emulation = ["--link", args.link, "--step-time", args.step_time, "--slowdown", args.slowdown]
-    logging.disable(logging.WARNING)  # The simulated workers' messages are not about a run of the user.
-    try:
-        plan = estimate_run(read_scenario(args))
-    finally:
-        logging.disable(logging.NOTSET)
+    plan = estimate_run(args)
     if args.json:
-        print_json(plan_to_json(plan, emulation))
-    else:
-        print_plan(plan, emulation, make_console(sys.stdout))
+        print_json(plan)
+        return 0
+    shown = plan | {key: format_bytes(value) for key, value in plan.items() if "bytes" in key}
+    shown |= {key: format_duration(value) for key, value in plan.items() if "seconds" in key}
+    print(
+        "each round       {density:.2%} of the weights, in {wire_dtype}\n"
+        "each coordinate  is averaged once in {seconds_per_coordinate}, or {steps_per_coordinate:,.0f} steps\n"
+        "traffic per day  {worker_bytes_per_day} per worker and {server_bytes_per_day} at the server, each way\n"
+        "memory           {worker_memory_bytes} more per worker, and {server_memory_bytes} for the server\n"
+        "a late joiner    downloads the model in {download_seconds}".format_map(shown)
+    )
     return 0

@@ -1,1 +1,0 @@
-"""`loscar plan`: predicts the settings and the cost of a run."""
