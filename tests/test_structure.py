@@ -59,7 +59,6 @@ def test_constants_of_other_modules_are_not_patched() -> None:
         "MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL",
         "PROTOCOL_VERSION",
         "MAX_DOWNLOAD_RETRIES",
-        "TUNING_ROUNDS",
     }
     allowed |= {"ROUNDING", "FLAT_STORAGE_DEVICE_TYPES", "SYSTEM_BUNDLES"}
     directories = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "benchmarks", "examples", "docs"]

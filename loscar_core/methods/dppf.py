@@ -1,7 +1,6 @@
 """DPPF (arXiv 2507.20424): workers are pulled towards their average and pushed away from it.
 
-The paper defines the two forces. Their form here, acting on all coordinates in every round, is our reconstruction. With
-blocking rounds, a worker at x and the average x_A:
+With blocking rounds, a worker at x and the average x_A follow the paper's equation 5:
 
     x ← x + (x_A − x)(α − λ / max(r, ε)),   r = ‖x − x_A‖
 
@@ -15,8 +14,8 @@ correction:
 
 Only one round is in flight at a time, so r follows the same recursion and has the same fixed point for any delay.
 
-Sparse rounds are our extension. The forces act on the K selected coordinates S out of d, and r is estimated as ‖(y −
-m̄)_S‖ √(d/K).
+Overlapped and sparse rounds are our extensions. In a sparse round, the forces act on the K selected coordinates S out
+of d, and r is estimated as ‖(y − m̄)_S‖ √(d/K).
 
 A worker whose contribution is not fully included does not move. Buffers are averaged, never pushed. The run saves the
 average.
@@ -46,14 +45,16 @@ class PushStrengthSchedule(StrEnum):
 
     CONSTANT = "constant"
     INCREASING = "increasing"
-    """The push is λ s."""
+    """The push is λ (1 − cos πs) / 2, which appendix C.2 of the paper recommends."""
     DECREASING = "decreasing"
-    """The push is λ (1 − s)."""
+    """The push is λ (1 + cos πs) / 2."""
 
 
 @dataclass(frozen=True)
 class Dppf(Method):
     """Distributed pull-push force: keeps the workers at a fixed distance from their average.
+
+    The defaults of α and λ are the paper's for ResNet-18.
 
     Attributes:
         alpha: Strength α of the pull, in (0, 1].
@@ -73,7 +74,7 @@ class Dppf(Method):
     option_aliases = {"lambda": "push"}
 
     alpha: float = 0.1
-    push: float = 0.1
+    push: float = 0.5
     schedule: PushStrengthSchedule = PushStrengthSchedule.CONSTANT
 
     def __post_init__(self) -> None:
@@ -99,9 +100,9 @@ class Dppf(Method):
             case PushStrengthSchedule.CONSTANT:
                 return self.push
             case PushStrengthSchedule.INCREASING:
-                return self.push * progress
+                return self.push * (1 - math.cos(math.pi * progress)) / 2
             case PushStrengthSchedule.DECREASING:
-                return self.push * (1.0 - progress)
+                return self.push * (1 + math.cos(math.pi * progress)) / 2
 
     def merge(self, merge_input: MergeInput) -> Merge | None:
         if merge_input.sent is None or not merge_input.fully_included:

@@ -134,7 +134,9 @@ def merged(
         case "loscar":
             return mean + (z - y) if case.merge == "delay-corrected" else mean
         case "dppf":
-            push = float(given["lambda"]) * (round_ / ROUNDS if given.get("schedule") == "increasing" else 1)
+            push = float(given["lambda"]) * (
+                math.sin(math.pi / 2 * round_ / ROUNDS) ** 2 if given.get("schedule") == "increasing" else 1
+            )
             r = float((y - mean).norm()) * math.sqrt(1 / density)
             return z + (mean - y) * (float(given["alpha"]) - push / r)
         case "local-sgd":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +16,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("model", type=Path, help="a run directory or a model.safetensors file")
     parser.add_argument("--task", help="the model's task; required unless the model is a run directory")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory of the task's data")
-    parser.add_argument(
-        "--sharpness", action="store_true", help="measure the width of the minimum (needs `simulate --keep-models`)"
-    )
+    text = "measure DPPF's Inverse Mean Valley (needs `simulate --keep-models`)"
+    parser.add_argument("--sharpness", action="store_true", help=text)
     options.add_json_option(parser)
 
 
@@ -47,20 +45,23 @@ def run(args: Namespace) -> int:
     else:
         print(format_test_result(result))
         if args.sharpness:
-            width = result["mean_valley"]
-            print(
-                f"training loss {result['training_loss']:.4g}; mean valley "
-                + (f"{width:.4g}, sharpness {1 / width:.4g}" if width else "not found: the loss never doubles")
-            )
+            value = result["inverse_mean_valley"]
+            text = "not found: the loss never doubles" if value is None else f"{value:.4g} (lower is flatter)"
+            print(f"training loss {result['training_loss']:.4g}; Inverse Mean Valley {text}")
     return 0
 
 
-def _measure_sharpness(run_dir: Path, task: str, data_dir: Path | None) -> dict[str, Any]:
+def _measure_sharpness(run_dir: Path, task_name: str, data_dir: Path | None) -> dict[str, Any]:
     from loscar.tasks import load_task
-    from loscar_lab.sharpness import LossLandscape
+    from loscar_cli.run_dir.saved_model import load_model
+    from loscar_lab.sharpness import measure_sharpness
 
-    if not run_dir.is_dir():
-        raise ConfigError("--sharpness needs a run directory, which contains the workers' local models")
-    models = sorted((run_dir / "workers").glob("*.safetensors"))
-    valley = LossLandscape.load(load_task(task, data_dir), run_dir / "model.safetensors", models).measure_valley_width()
-    return asdict(valley)
+    files = sorted(run_dir.glob("workers/*.safetensors"))
+    if not files:
+        raise ConfigError("--sharpness needs a run directory from `loscar simulate --keep-models`")
+    task = load_task(task_name, data_dir)
+    models = {file: task.make_model(0) for file in (run_dir / "model.safetensors", *files)}
+    for file, model in models.items():
+        load_model(file, model)
+    global_model, *workers = models.values()
+    return measure_sharpness(task, global_model, workers)

@@ -46,7 +46,7 @@ def test_dppf_options_round_trip_through_the_spec(alpha: float, push: float, sch
         ("dppf:lambda=-1", "at least 0"),
         ("dppf:lambda=inf", "at least 0"),
         ("dppf:alpha=0.001,lambda=1e5", "lambda/alpha = 1e\\+08.* diverges"),
-        ("dppf:push=1", "'push=1' is not one of its options: alpha=0.1, lambda=0.1, schedule=constant"),
+        ("dppf:push=1", "'push=1' is not one of its options: alpha=0.1, lambda=0.5, schedule=constant"),
         ("dppf:alpha", "'alpha' is not one of its options"),
         ("dppf:alpha=a lot", "alpha must be a number, got 'a lot'"),
         ("dppf:schedule=up", "schedule must be one of constant, increasing, decreasing, got 'up'"),
@@ -181,16 +181,16 @@ def test_dppf_does_not_push_identical_workers_apart() -> None:
     ("schedule", "pushes"),
     [
         (PushStrengthSchedule.CONSTANT, (2, 2, 2)),
-        (PushStrengthSchedule.INCREASING, (0, 1, 2)),
-        (PushStrengthSchedule.DECREASING, (2, 1, 0)),
+        (PushStrengthSchedule.INCREASING, (0, 0.5, 2)),
+        (PushStrengthSchedule.DECREASING, (2, 1.5, 0)),
     ],
 )
 def test_dppf_push_follows_its_schedule(schedule: PushStrengthSchedule, pushes: tuple[float, float, float]) -> None:
     method = Dppf(0.5, 2.0, schedule)
-    assert tuple(method.push_strength_at(s) for s in (0.0, 0.5, 1.0)) == pushes
+    assert tuple(method.push_strength_at(s) for s in (0.0, 1 / 3, 1.0)) == pytest.approx(pushes)
     average = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
     actual, expected = (
-        method.merge(MergeInput(*average.copy(), progress=0.5)),
+        method.merge(MergeInput(*average.copy(), progress=1 / 3)),
         Dppf(0.5, pushes[1]).merge(MergeInput(*average)),
     )
     assert actual is not None

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import json
+from copy import deepcopy
 from pathlib import Path
+from typing import Any
 
-import numpy as np
 import pytest
 import torch
-from safetensors.numpy import save_file
 from torch import Tensor, nn
 
+from loscar.tasks import load_task
 from loscar.tasks.base import ArrayDataset, Task
 from loscar_cli.main import main
-from loscar_core.errors import ConfigError, DataMissingError
-from loscar_lab.sharpness import LossLandscape
+from loscar_lab.sharpness import measure_sharpness
 
 
 class Bowl(Task):
@@ -41,43 +41,38 @@ class Bowl(Task):
         return outputs.mean()
 
 
-def make_landscape(directory: Path, *positions: tuple[float, float, float]) -> LossLandscape:
-    models = []
-    for i, position in enumerate(positions):
-        models.append(directory / f"w{i}.safetensors")
-        save_file({"x": np.array(position, np.float32)}, models[-1])
-    save_file({"x": np.mean(positions, axis=0).astype(np.float32)}, directory / "model.safetensors")
-    return LossLandscape.load(Bowl(), directory / "model.safetensors", models)
+def measure(*positions: tuple[float, float, float]) -> dict[str, Any]:
+    models = [Bowl().make_model(0) for _ in positions]
+    for model, position in zip(models, positions, strict=True):
+        model.load_state_dict({"x": torch.tensor(position)})
+    return measure_sharpness(Bowl(), models[0], models)
 
 
 @pytest.mark.parametrize("distance", [0.01, 0.7, 30.0])
-def test_width_is_distance_at_which_loss_doubles(tmp_path: Path, distance: float) -> None:
-    """The width does not depend on the distance of the workers from the average."""
-    valley = make_landscape(
-        tmp_path, (distance, 0, 0), (-distance, 0, 0), (0, distance, 0), (0, -distance, 0)
-    ).measure_valley_width()
-    assert valley.training_loss == pytest.approx(1.0)
-    assert valley.distances == pytest.approx([distance] * 4)
-    assert valley.valleys == pytest.approx([1.0, 1.0, 0.5, 0.5], rel=2e-3)
-    assert valley.mean_valley == pytest.approx(0.75, rel=2e-3)
-    assert valley.sharpness == pytest.approx(1 / 0.75, rel=2e-3)
+def test_measure_is_minus_the_mean_distance_at_which_the_loss_doubles(distance: float) -> None:
+    """The layer's norm is 2, and the distance of the workers from their average does not matter."""
+    result = measure((distance, 0, 2), (-distance, 0, 2), (0, distance, 2), (0, -distance, 2))
+    assert result["training_loss"] == pytest.approx(1.0)
+    assert result["valleys"] == pytest.approx([0.5, 0.5, 0.25, 0.25], rel=2e-3)
+    assert result["inverse_mean_valley"] == pytest.approx(-0.375, rel=2e-3)
 
 
-def test_flat_direction_and_worker_at_average_have_no_width(tmp_path: Path) -> None:
-    valley = make_landscape(tmp_path, (0, 0, 1), (0, 0, -1), (0, 0, 0)).measure_valley_width()
-    assert valley.valleys == [None, None, None]
-    assert valley.mean_valley is None
-    assert valley.sharpness is None
+def test_flat_direction_and_worker_at_average_have_no_width() -> None:
+    result = measure((0, 0, 1), (0, 0, -1), (0, 0, 0))
+    assert (result["valleys"], result["inverse_mean_valley"]) == ([None, None, None], None)
 
 
-def test_missing_and_foreign_models_are_rejected(tmp_path: Path) -> None:
-    make_landscape(tmp_path, (1, 0, 0), (-1, 0, 0))
-    with pytest.raises(DataMissingError, match="no workers' models") as missing:
-        LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [])
-    assert "--keep-models" in missing.value.hint
-    save_file({"y": np.zeros(3, np.float32)}, tmp_path / "other.safetensors")
-    with pytest.raises(ConfigError, match="which this task's model does not have"):
-        LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [tmp_path / "other.safetensors"])
+def test_rescaling_layers_without_changing_the_function_keeps_the_measure() -> None:
+    torch.manual_seed(0)
+    task = load_task("digits")
+    models: Any = [nn.Sequential(nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10, bias=False)) for _ in range(3)]
+    rescaled = deepcopy(models)
+    for model in rescaled:
+        for parameter, factor in zip(model.parameters(), (16, 16, 1 / 16), strict=True):
+            parameter.data *= factor
+    expected = measure_sharpness(task, models[0], models)
+    assert all(expected["valleys"])
+    assert measure_sharpness(task, models[0], rescaled) == expected
 
 
 def test_sharpness_of_simulation_with_kept_models(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -92,11 +87,9 @@ def test_sharpness_of_simulation_with_kept_models(tmp_path: Path, capsys: pytest
     assert main(["evaluate", str(out), "--sharpness", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["accuracy"] == summary["accuracy"]
-    assert result["distances"] == pytest.approx([summary["valley_width"]] * 2, rel=0.3)
-    assert result["mean_valley"] > 0
-    assert result["sharpness"] == pytest.approx(1 / result["mean_valley"])
+    assert result["inverse_mean_valley"] < 0
     assert main(["evaluate", str(out), "--sharpness"]) == 0
-    assert "mean valley" in capsys.readouterr().out
+    assert "Inverse Mean Valley -" in capsys.readouterr().out
     assert main(["evaluate", str(out / "model.safetensors"), "--task", "digits", "--sharpness"]) == 3
     assert "needs a run directory" in capsys.readouterr().err
     assert main(["simulate", "--keep-models"]) == 3
