@@ -113,7 +113,24 @@ def race(result: Result) -> Figure:
     return figure
 
 
-CHARTS: dict[str, Callable[[Result], Figure]] = {"headline": headline, "race": race}
+def claim_mixvr(result: Result) -> Figure:
+    """Draw each method's excess loss, relative to sequential training, over the number of samples."""
+    figure, samples = _plots.new_figure(3.4), result["samples"]
+    for axes, (data, ratios) in zip(figure.subplots(1, 2, sharey=True), result["ratios"].items(), strict=True):
+        for number, (label, values) in enumerate(ratios.items()):
+            axes.semilogx(samples, values, label=label, **_plots.style(number) | {"markevery": 1})
+        axes.axhline(1, **SINGLE_MACHINE | {"label": "Sequential SGD", "zorder": 1})
+        _plots.loss_axis(axes, [1, *map(max, ratios.values())], "Excess loss / that of sequential SGD")
+        axes.set_xticks(samples, [f"{size:,}" for size in samples])
+        axes.minorticks_off()
+        axes.set_xlabel("Samples")
+        axes.set_title(f"{data}, 4 workers, 16 rounds", loc="left", fontsize=10, fontweight="bold")
+        axes.label_outer()
+    _plots.legend_above(figure)
+    return figure
+
+
+CHARTS: dict[str, Callable[[Result], Figure]] = {"headline": headline, "race": race, "claim_mixvr": claim_mixvr}
 """The chart of each result that has one, by the name of the result."""
 
 

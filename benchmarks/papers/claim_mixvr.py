@@ -1,216 +1,153 @@
-"""Measure the excess loss of Local MixVR on single-pass logistic regression, by number of rounds.
+"""Test the central claim of Local MixVR (arXiv 2606.01128): its number of rounds need not grow with the samples.
 
-N = 16,384 samples are drawn from a population (the a9a training set, or 32,768 synthetic rows) and split among M
-workers. Each worker uses K = N/(MR) samples in each of R rounds. The excess loss is the population loss minus its
-minimum. Local MixVR uses α = 0.1 and the theoretical schedules. Local SGD takes K single-sample steps per round and
-is evaluated twice, with separately tuned learning rates: at its last average, and at the mean of its R averages.
-Minibatch SGD and its Nesterov-accelerated form (momentum (r − 1)/(r + 2)) take one step on M·K samples per round.
-All learning rates are tuned on the same grid with the first seed. MixVR takes steps of η t, so its grid value is the
-size of the last step. MixVR and Local SGD run in LOSCAR's simulator; the minibatch baselines are implemented here.
-For MixVR, R counts synchronizations, each of which takes two of LOSCAR's rounds.
+Four workers synchronize 16 times during one pass of logistic regression over N samples, which are drawn from a9a or
+from a synthetic population. The table divides each method's excess loss on that population by the excess loss of one
+sequential pass over all N samples. The claim holds if MixVR's ratio stays constant while the baselines' ratios grow.
 
-Target: for R ≥ M, the excess loss of MixVR is at least 1.5 times lower than that of Local SGD's last average. The
-table also shows the ratio to the better of the two Local SGD results.
+MixVR has the schedules of its theorem, and runs in the simulator. The baselines are implemented here. Sequential SGD
+returns the mean of the second half of its iterates, and Local SGD is shown with and without such a mean of its rounds.
+Each method gets its best of 19 learning rates. All populations, seeds and rates train side by side in one tensor.
 
-    python benchmarks/papers/claim_mixvr.py      about half an hour
-    python benchmarks/papers/claim_mixvr.py --workers 4 --rounds 16      two of the twelve cases
+    python benchmarks/papers/claim_mixvr.py --data-dir DIR      about five minutes
 """
 
 from __future__ import annotations
 
-import argparse
-import statistics
 import sys
+from functools import reduce
 from itertools import product
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks import _bench, _simulated
-from loscar.tasks.base import ArrayDataset, Evaluation, Task
+from loscar.tasks import ArrayDataset, Task, load_task
+from loscar.tasks.base import Batch
+from loscar_core.methods.mixvr import MixVr, MixVrSchedule
+from loscar_lab.simulator.simulator import Simulation
 
-SAMPLES = 16_384
-WORKERS = (4, 16)
-ROUNDS = (4, 16, 64)
-SYNC_FRACTION = 0.1
-GRID = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
-TARGET = 1.5
-POPULATION = 32_768
-FEATURES = 50
-METHODS = ("mixvr", "local-sgd", "local-sgd, mean", "minibatch", "accelerated minibatch")
-Rows = NDArray[np.float32]
+WORKERS, ROUNDS, NUM_SEEDS = 4, 16, 5
+POPULATIONS = "Synthetic", "a9a"
+SYNTHETIC_FEATURES = 50
+RATES = 2.0 ** torch.arange(-11.0, 8.0)[:, None]
 
 
-class Convex(Task):
-    """Unregularized logistic regression on samples from a population, starting from zero weights.
+def load_populations(data_dir: Path | None) -> Tensor:
+    """Return the features times the labels of ±1, with shape (populations, rows, features)."""
+    a9a = load_task("a9a", data_dir).train
+    real = functional.pad(a9a.inputs, (0, 1), value=1.0) * (2 * a9a.targets[:, None] - 1)
+    generator = np.random.default_rng(1)
+    rows = generator.normal(size=(len(real), SYNTHETIC_FEATURES)) * np.geomspace(1.0, 0.02, SYNTHETIC_FEATURES) ** 0.5
+    labels = np.sign(rows @ generator.normal(size=SYNTHETIC_FEATURES) + generator.logistic(size=len(rows)))
+    synthetic = torch.from_numpy(rows * labels[:, None]).float()
+    return torch.stack([functional.pad(synthetic, (0, real.shape[1] - SYNTHETIC_FEATURES)), real])
 
-    Args:
-        inputs: Feature rows of the population.
-        targets: Labels of the population, 0 or 1.
-        seed: Seed for drawing the samples.
-    """
 
-    def __init__(self, inputs: Rows, targets: Rows, seed: int) -> None:
-        self.population = torch.from_numpy(inputs), torch.from_numpy(targets)
-        chosen = torch.from_numpy(np.random.default_rng(seed).integers(len(inputs), size=SAMPLES))
-        data = ArrayDataset(self.population[0][chosen], self.population[1][chosen])
-        super().__init__("convex", data, data, batch_size=1, lr=0.1)
-        self.seen: list[Tensor] = []
+class Regression(Task):
+    """Weights have the shape (populations, seeds, rates, features), and a sample is a row's index for each seed."""
+
+    def __init__(self, data_dir: Path | None, num_samples: int) -> None:
+        self.rows = load_populations(data_dir)
+        self.shape = len(POPULATIONS), NUM_SEEDS, len(RATES), self.rows.shape[-1]
+        samples = torch.randint(self.rows.shape[1], (num_samples, NUM_SEEDS), generator=torch.manual_seed(0))
+        data = ArrayDataset(samples, torch.zeros(num_samples))
+        super().__init__("regression", data, data, batch_size=1, lr=1.0)
 
     def build_model(self) -> nn.Module:
-        model = nn.Linear(self.population[0].shape[1], 1, bias=False)
-        nn.init.zeros_(model.weight)
-        return model
+        return nn.ParameterList([torch.zeros(self.shape)])
 
-    def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
-        return functional.binary_cross_entropy_with_logits(model(batch[0]).squeeze(-1), batch[1])
+    def loss(self, model: Any, batch: Batch) -> Tensor:
+        return (RATES * functional.softplus(-model[0] @ self.rows[:, batch[0].T].mT)).sum()
 
-    @torch.no_grad()
-    def evaluate(self, model: nn.Module) -> Evaluation:
-        """Record the average of this round instead of evaluating it, for `local_sgd_mean`."""
-        self.seen.append(next(model.parameters()).detach().flatten().clone())
-        return Evaluation(0.0, 0.0)
-
-    @torch.no_grad()
-    def value(self, weights: Tensor) -> float:
-        """Return the population loss at `weights`."""
-        rows, labels = self.population
-        return float(functional.binary_cross_entropy_with_logits((rows.double() @ weights.double()), labels.double()))
-
-    def min_loss(self) -> float:
-        """Return the minimum of the population loss, computed by L-BFGS in float64."""
-        rows, labels = (t.double() for t in self.population)
-        weights = torch.zeros(rows.shape[1], dtype=torch.float64, requires_grad=True)
-        solver = torch.optim.LBFGS([weights], max_iter=2000, tolerance_grad=1e-10, line_search_fn="strong_wolfe")
-
-        def closure() -> Tensor:
-            solver.zero_grad()
-            loss = functional.binary_cross_entropy_with_logits(rows @ weights, labels)
-            loss.backward()  # type: ignore[no-untyped-call]
-            return loss
-
-        solver.step(closure)
-        return float(closure().detach())
+    def descend(self, weights: Tensor, samples: Tensor) -> Tensor:
+        """Return the weights after one step on a batch."""
+        rows = self.rows[:, samples.T]
+        return weights + (RATES / len(samples) * torch.sigmoid(-(weights @ rows.mT))) @ rows
 
 
-def synthetic() -> tuple[Rows, Rows]:
-    """Return features with variances from 1 down to 0.02, and labels drawn from a logistic model."""
-    rng = np.random.default_rng(1)
-    rows = rng.normal(size=(POPULATION, FEATURES)) * np.sqrt(np.geomspace(1.0, 0.02, FEATURES))
-    truth = rng.normal(size=FEATURES)
-    labels = rng.random(POPULATION) < 1 / (1 + np.exp(-rows @ truth))
-    return rows.astype(np.float32), labels.astype(np.float32)
+def population_loss(rows: Tensor, weights: Tensor) -> Tensor:
+    return functional.softplus(-weights.double() @ rows.double().T).mean(-1)
 
 
-def a9a(arguments: argparse.Namespace) -> tuple[Rows, Rows]:
-    """Return the a9a training set with a column of ones for the bias."""
-    data = _simulated.make_task("a9a", arguments).train
-    rows = data.inputs.numpy()
-    return np.concatenate([rows, np.ones((len(rows), 1), np.float32)], axis=1), data.targets.numpy()
+def minimum_loss(rows: Tensor) -> Tensor:
+    """Minimize by Newton's method. The damping allows for features that depend on each other."""
+    rows, weights = rows.double(), torch.zeros(rows.shape[1], dtype=torch.float64)
+    for _ in range(15):
+        errors = torch.sigmoid(-rows @ weights)
+        hessian = (rows.T * errors * (1 - errors)) @ rows + 1e-6 * torch.eye(len(weights))
+        weights += torch.linalg.solve(hessian, rows.T @ errors)
+    return population_loss(rows, weights)
 
 
-def excess(
-    method: str, population: tuple[Rows, Rows], min_loss: float, workers: int, rounds: int, rate: float, seed: int
-) -> float:
-    """Return the excess loss of one run, or infinity if it diverged."""
-    task = Convex(*population, seed)
-    with np.errstate(all="ignore"):
-        loss = task.value(_TRAINERS[method](task, workers, rounds, rate, seed)) - min_loss
-    return loss if np.isfinite(loss) else float("inf")
+def mixvr(task: Regression) -> dict[str, Tensor]:
+    method = MixVr(budget=len(task.train) // (WORKERS * ROUNDS), schedule=MixVrSchedule.THEORY)
+    task.configure(lr=1 / (ROUNDS * (method.local_steps + 1)))  # Its steps grow, so a rate is that of its last step.
+    plan = _simulated.plan_method(task, method.to_spec(), workers=WORKERS, rounds=2 * ROUNDS, seed=0)
+    model = _simulated.load_average(task, Simulation(plan).run().vectors)
+    return {"Local MixVR": next(model.parameters()).detach()}
 
 
-def mixvr(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:
-    budget = SAMPLES // (workers * rounds)
-    method = f"mixvr:budget={budget},sync_fraction={SYNC_FRACTION},schedule=theory"
-    local = budget - int(np.ceil(SYNC_FRACTION * budget - 1e-9))
-    task.configure(lr=rate / (rounds * (local + 1)))
-    result = _simulated.simulate_method(task, method, workers=workers, rounds=2 * rounds, seed=seed)
-    return torch.from_numpy(np.mean(result.vectors, axis=0, dtype=np.float64)[: task.population[0].shape[1]])
+def local_sgd(task: Regression) -> dict[str, Tensor]:
+    averages = [torch.zeros(task.shape)]
+    for shards in task.train.inputs.view(ROUNDS, WORKERS, -1, 1, NUM_SEEDS):
+        averages.append(torch.stack([reduce(task.descend, shard, averages[-1]) for shard in shards]).mean(0))
+    return {"Local SGD": averages[-1], "Local SGD, mean of rounds": torch.stack(averages[-ROUNDS // 2 :]).mean(0)}
 
 
-def local_sgd(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:
-    task.configure(lr=rate)
-    steps = SAMPLES // (workers * rounds)
-    _simulated.simulate_method(
-        task, "local-sgd", workers=workers, rounds=rounds, seed=seed, eval_every=1, local_steps=steps
-    )
-    assert len(task.seen) == rounds
-    return task.seen[-1]
+def minibatch(task: Regression) -> dict[str, Tensor]:
+    plain = accelerated = previous = torch.zeros(task.shape)
+    for number, batch in enumerate(task.train.inputs.chunk(ROUNDS)):
+        plain = task.descend(plain, batch)
+        lookahead = accelerated + number / (number + 3) * (accelerated - previous)
+        previous, accelerated = accelerated, task.descend(lookahead, batch)
+    return {"Minibatch SGD": plain, "Accelerated minibatch SGD": accelerated}
 
 
-def local_sgd_mean(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:
-    local_sgd(task, workers, rounds, rate, seed)
-    return torch.stack(task.seen).double().mean(0)
+def sequential(task: Regression) -> dict[str, Tensor]:
+    first, second = task.train.inputs[:, None].chunk(2)
+    weights, total = reduce(task.descend, first, torch.zeros(task.shape)), torch.zeros(task.shape).double()
+    for sample in second:
+        weights = task.descend(weights, sample)
+        total += weights
+    return {"Sequential": total / len(second)}
 
 
-def minibatch(task: Convex, workers: int, rounds: int, rate: float, seed: int, *, accelerated: bool = False) -> Tensor:
-    rows, labels = task.train.inputs.double(), task.train.targets.double()
-    weights = torch.zeros(rows.shape[1], dtype=torch.float64)
-    before, size = weights.clone(), SAMPLES // rounds
-    for r in range(rounds):
-        lookahead = weights + (r / (r + 3) * (weights - before) if accelerated else 0.0)
-        x, y = rows[r * size : (r + 1) * size], labels[r * size : (r + 1) * size]
-        gradient = x.T @ (torch.sigmoid(x @ lookahead) - y) / size
-        before, weights = weights, lookahead - rate * gradient
-    return weights
+TRAINERS = {function.__name__: function for function in (mixvr, local_sgd, minibatch, sequential)}
 
 
-def accelerated(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:
-    return minibatch(task, workers, rounds, rate, seed, accelerated=True)
-
-
-_TRAINERS = {
-    "mixvr": mixvr,
-    "local-sgd": local_sgd,
-    "local-sgd, mean": local_sgd_mean,
-    "minibatch": minibatch,
-    "accelerated minibatch": accelerated,
-}
+def train(data_dir: Path | None, trainer: str, num_samples: int) -> list[dict[str, Any]]:
+    """Return the best rate and its excess loss for each seed, by method and population."""
+    task, runs = Regression(data_dir, num_samples), []
+    for method, all_weights in TRAINERS[trainer](task).items():
+        for data, rows, weights in zip(POPULATIONS, task.rows, all_weights, strict=True):
+            excess = population_loss(rows, weights) - minimum_loss(rows)
+            best = excess.mean(0).argmin()
+            case = {"data": data, "method": method, "samples": num_samples}
+            runs.append(case | {"rate": RATES[best].item(), "excess": excess[:, best].tolist()})
+    return runs
 
 
 def main() -> int:
-    parser = _simulated.parser(__doc__, seeds="0,1,2")
-    parser.add_argument("--workers", type=int, nargs="+", choices=WORKERS, default=WORKERS, help="values of M")
-    parser.add_argument("--rounds", type=int, nargs="+", choices=ROUNDS, default=ROUNDS, help="values of R")
+    parser = _simulated.parser(__doc__, seeds="")
+    parser.add_argument("--exponents", type=int, nargs="+", default=[12, 14, 16, 18], help="log2 of N: %(default)s")
     arguments = parser.parse_args()
-    seeds = _bench.parse_seeds(arguments)
-    runs: list[dict[str, Any]] = []
-    for name, population in (("synthetic", synthetic()), ("a9a", a9a(arguments))):
-        min_loss = Convex(*population, 0).min_loss()
-        for workers, rounds, method in product(arguments.workers, arguments.rounds, METHODS):
-            grid_losses = {g: excess(method, population, min_loss, workers, rounds, g, seeds[0]) for g in GRID}
-            rate = min(grid_losses, key=lambda g: grid_losses[g])
-            other_seeds = [excess(method, population, min_loss, workers, rounds, rate, seed) for seed in seeds[1:]]
-            runs.append({"data": name, "workers": workers, "rounds": rounds, "method": method, "lr": rate})
-            runs[-1] |= {
-                "excess": [grid_losses[rate], *other_seeds],
-                "tried": {str(g): e for g, e in grid_losses.items()},
-            }
-            print(runs[-1], file=sys.stderr, flush=True)
-    return report(arguments, runs)
-
-
-def report(arguments: argparse.Namespace, runs: list[dict[str, Any]]) -> int:
-    def excess_losses(data: str, workers: int, rounds: int, method: str) -> list[float]:
-        keys = (data, workers, rounds, method)
-        [selected] = [r for r in runs if (r["data"], r["workers"], r["rounds"], r["method"]) == keys]
-        return [1e3 * e for e in selected["excess"]]
-
-    rows, ratios = [], []
-    for data, workers, rounds in product(("synthetic", "a9a"), arguments.workers, arguments.rounds):
-        selected = [excess_losses(data, workers, rounds, method) for method in METHODS]
-        ours, last, mean = map(statistics.fmean, selected[:3])
-        if rounds >= workers:
-            ratios.append(last / ours)
-        cells = [_bench.spread(values, 1) for values in selected]
-        rows.append((data, workers, rounds, *cells, f"{last / ours:.2f}", f"{min(last, mean) / ours:.2f}"))
-    headings = ("data", "M", "R", *METHODS, "local-sgd / mixvr", "better one / mixvr")
-    targets = [_bench.Target("ratio", min(ratios), "at least", TARGET)] if ratios else []
-    return _bench.finish("claim_mixvr", arguments, {"runs": runs}, headings, rows, targets)
+    sizes = [2**exponent for exponent in sorted(arguments.exponents)]
+    runs = [
+        run for part in _simulated.run_cases(train, list(product(TRAINERS, sizes[::-1])), arguments) for run in part
+    ]
+    excess = {(run["data"], run["method"], run["samples"]): np.mean(run["excess"]) for run in runs}
+    methods = dict.fromkeys(run["method"] for run in runs if run["method"] != "Sequential")
+    ratios = {
+        data: {method: [excess[data, method, n] / excess[data, "Sequential", n] for n in sizes] for method in methods}
+        for data in POPULATIONS
+    }
+    rows = [[data, method, *(f"{r:.2f}" for r in ratios[data][method])] for data, method in product(ratios, methods)]
+    headings = ["Data", "Method", *(f"N = {size:,}" for size in sizes)]
+    return _bench.finish("claim_mixvr", arguments, {"samples": sizes, "ratios": ratios, "runs": runs}, headings, rows)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,9 @@ which `loscar run` does not evaluate. Each overlapped, delay-corrected run is pa
 same N, seed and target loss. Target: for each task, the median ratio of overlapped to blocking time to the target loss
 is at most 0.4.
 
+A second table follows one case with default settings, and evaluates both the global model and the mean of the local
+models. At this density, the global model has each weight from up to 20 rounds ago.
+
     python benchmarks/papers/claim_overlap.py --data-dir DIR      a few minutes
 """
 
@@ -14,10 +17,15 @@ from __future__ import annotations
 import statistics
 import sys
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from benchmarks import _bench, _simulated
+from loscar_cli.main import build_parser
+from loscar_lab.commands.simulate import simulation_plan
+from loscar_lab.simulator.simulator import Simulation, SimulationResult
 
 MAX_TIME_RATIO = 0.4
 DENSITY = 0.05
@@ -42,6 +50,38 @@ def measure(task: str, workers: int, target: float, overlap: str, seed: int, ext
         summary = _bench.run_summary(flags, Path(scratch) / "run", simulate=True)
     keys = ("seconds_to_target", "virtual_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction", "bytes_up")
     return {"task": task, "overlap_steps": overlap, "seed": seed, **{key: summary[key] for key in keys}}
+
+
+class GlobalModelSimulation(Simulation):
+    """Evaluates the server's model in place of the mean of the local models, as `loscar run` does."""
+
+    def run(self) -> SimulationResult:
+        evaluator: Any = self._evaluator
+        evaluate, server = evaluator.evaluate, self._server
+        evaluator.evaluate = lambda *_: evaluate(server.replica.vector, server.replica.buffers)
+        return super().run()
+
+
+def compare_evaluated_models() -> dict[str, Any]:
+    """Return a table of the times to one loss, by the model that is evaluated."""
+
+    def simulate(cls: type[Simulation], flags: list[str]) -> Any:
+        return cls(simulation_plan(build_parser().parse_args(["simulate", *flags]))).run().seconds_to_target
+
+    def run(flags: list[str]) -> Any:
+        with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
+            return _bench.run_summary(flags, Path(scratch) / "run")["seconds_to_target"]
+
+    case = f"--workers 4 --density {DENSITY} --local-steps {LOCAL} --step-time {STEP_MS}ms --link rtt={ROUND_TRIP_MS}ms"
+    flags = f"{case} --task digits --seed 1 --target-loss 0.25 --eval-every 1 --duration 180s --overlap-steps".split()
+    ways: dict[str, Callable[[list[str]], float]] = {
+        "Global model, real processes": run,
+        "Global model, simulated": partial(simulate, GlobalModelSimulation),
+        "Mean of the local models, simulated": partial(simulate, Simulation),
+    }
+    times = {label: (way([*flags, "auto"]), way([*flags, "0"])) for label, way in ways.items()}
+    rows = [[label, f"{own:.1f}", f"{other:.1f}", f"{own / other:.2f}"] for label, (own, other) in times.items()]
+    return {"headings": ["Evaluated model", "Overlapped (s)", "Blocking (s)", "Ratio"], "rows": rows}
 
 
 def main() -> int:
@@ -78,7 +118,8 @@ def main() -> int:
         "idle, overlapped",
         "blocking",
     )
-    return _bench.finish("claim_overlap", arguments, {"runs": runs}, headings, rows, targets)
+    result = {"runs": runs, "tables": {"models": compare_evaluated_models()}}
+    return _bench.finish("claim_overlap", arguments, result, headings, rows, targets)
 
 
 if __name__ == "__main__":

@@ -4,13 +4,14 @@ The setup is that of `paper.py`, with the paper's batch size 256, learning rate 
 workers sample from the whole training set. The network has two convolutions (the paper does not describe its own),
 and a run lasts 720 time units instead of about 35,000. The metric is test accuracy. There is no target.
 
-    python benchmarks/papers/paper_cifar10.py --data-dir DIR      one seed, about five minutes
+    python benchmarks/papers/paper_cifar10.py --data-dir DIR      about eight minutes
 """
 
 from __future__ import annotations
 
 import sys
-from itertools import islice
+from itertools import islice, product
+from pathlib import Path
 
 import numpy as np
 from torch import Tensor, nn
@@ -60,21 +61,20 @@ class Cifar10Problem:
         return {"accuracy": self.task.evaluate(self.model).accuracy}
 
 
+def train(data_dir: Path | None, index: int, variant: str, seed: int) -> list[dict[str, float]]:
+    task, setting = SmallCifar10(data_dir), SETTINGS[index]
+    return list(run(Cifar10Problem(task, len(setting.step_times), seed), setting, variant, seed))
+
+
 def main() -> int:
-    arguments = _simulated.parser(__doc__, seeds="0").parse_args()
+    arguments = _simulated.parser(__doc__, seeds="0,1,2").parse_args()
     seeds = _bench.parse_seeds(arguments)
-    task = SmallCifar10(arguments.data_dir)
-    task.configure(lr=0.05)
     rows = []
+    results = iter(_simulated.run_cases(train, list(product(range(len(SETTINGS)), MERGES, seeds)), arguments))
     for setting in SETTINGS:
-        runs = {}
-        for variant in MERGES:
-            runs[variant] = [
-                list(run(Cifar10Problem(task, len(setting.step_times), s), setting, variant, s)) for s in seeds
-            ]
-            print(setting, variant, runs[variant][0][-1], file=sys.stderr, flush=True)
-        rows += [row[:-1] for row in table_rows(setting, runs)]
-    return _bench.finish("paper_cifar10", arguments, {"seeds": seeds}, HEADINGS[:-1], rows)
+        runs = {variant: list(islice(results, len(seeds))) for variant in MERGES}
+        rows += table_rows(setting, runs)
+    return _bench.finish("paper_cifar10", arguments, {"seeds": seeds}, HEADINGS, rows)
 
 
 if __name__ == "__main__":
