@@ -6,6 +6,7 @@ that a real command would fail with. The exit code is that of the first failed c
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import importlib.util
@@ -17,7 +18,6 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
@@ -26,10 +26,11 @@ from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, LoscarError, ResourceError, VersionMismatchError
 from loscar_core.units import format_bytes
+from loscar_proto.rpc.address import check_port_free, find_default_server, parse_address, parse_server
+from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.iroh_address import close_forwarder
+from loscar_proto.rpc.join_url import JoinUrl
 from loscar_proto.system import require_unix
-
-if TYPE_CHECKING:
-    from loscar_proto.rpc.auth import ClientSecurity
 
 MIN_FREE_DISK_BYTES = 1 << 30
 
@@ -71,8 +72,6 @@ def run(args: Namespace) -> int:
 
 def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     """Yield the name and function of each check that the command line requests."""
-    from loscar_proto.rpc.address import find_default_server
-
     security = options.read_client_security(args)
     yield (
         "loscar",
@@ -122,7 +121,6 @@ def check_torch() -> str:
 
 
 def check_listen_address(address: str) -> str:
-    from loscar_proto.rpc.address import check_port_free, parse_address
 
     require_unix("`loscar server`")
     check_port_free(*parse_address(address, "--listen"))
@@ -134,12 +132,8 @@ def report_missing_join_url() -> str:
 
 
 def check_server(target: str | None, security: ClientSecurity) -> str:
-    import asyncio
 
-    from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import AdminClient
-    from loscar_proto.rpc.iroh_address import close_forwarder
-    from loscar_proto.rpc.join_url import JoinUrl
 
     async def query_status() -> str:
         async with AdminClient(address, security) as client:

@@ -10,8 +10,11 @@ from pathlib import Path
 from loscar_cli import options
 from loscar_cli.strict_json import print_json
 from loscar_cli.tls.clock_check import detect_wrong_clock
+from loscar_cli.tls.join_urls import default_state_dir, format_join_help, load_join_url_issuer
 from loscar_core.errors import ConfigError
 from loscar_core.options import DEFAULT_PORT
+from loscar_proto.rpc.address import LAUNCH_DIR
+from loscar_proto.rpc.join_url import JoinUrlIssuer
 
 log = logging.getLogger("loscar")
 
@@ -35,8 +38,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from loscar_cli.tls.join_urls import default_state_dir, format_join_help, load_join_url_issuer
-    from loscar_proto.rpc.address import LAUNCH_DIR
 
     expires = 0
     if args.expires is not None:
@@ -67,8 +68,6 @@ def run(args: Namespace) -> int:
 
 def _wait_for_server(directory: Path) -> None:
     """If `directory` exists, wait until a server has published its join URL there. Raise ConfigError on timeout."""
-    from loscar_proto.rpc.join_url import JoinUrlIssuer
-
     deadline = None
     while directory.is_dir() and not (directory / JoinUrlIssuer.LOCAL_URL_FILE).exists():
         if deadline is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import time
@@ -10,12 +11,17 @@ from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
+from loscar_cli.monitor.display import StatusDisplay
+from loscar_cli.monitor.status_text import format_notes, format_summary, format_title
+from loscar_cli.run_dir.reader import read_statuses
 from loscar_cli.strict_json import print_json_text
 from loscar_core.errors import ConnectError, JoinUrlError
+from loscar_core.server.status import RunStatus
+from loscar_proto.convert.status_json import to_json
+from loscar_proto.rpc.address import LAUNCH_DIR, parse_server
+from loscar_proto.system import event_loops
 
 if TYPE_CHECKING:
-    from loscar_cli.monitor.display import StatusDisplay
-    from loscar_core.server.status import RunStatus
     from loscar_proto.rpc.admin_client import AdminClient
 
 REFRESH_S = 1.0
@@ -32,9 +38,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import AdminClient
-    from loscar_proto.system import event_loops
 
     async def show() -> None:
         async with AdminClient(parse_server(args.server), options.read_client_security(args)) as client:
@@ -50,11 +54,6 @@ def run(args: Namespace) -> int:
 
 def _print_finished_run(*, as_json: bool) -> bool:
     """Print the result of the latest run in this directory. Return False if there is none, or it has not finished."""
-    from loscar_cli.monitor.status_text import format_summary, format_title
-    from loscar_cli.run_dir.reader import read_statuses
-    from loscar_proto.convert.status_json import to_json
-    from loscar_proto.rpc.address import LAUNCH_DIR
-
     latest = max(LAUNCH_DIR.glob("*/metrics.jsonl"), key=os.path.getmtime, default=None)
     if latest is None or not (statuses := read_statuses(latest.parent)) or statuses[-1].phase != "finished":
         return False
@@ -67,9 +66,6 @@ def _print_finished_run(*, as_json: bool) -> bool:
 
 
 async def _print_once(client: AdminClient, args: Namespace) -> None:
-    from loscar_cli.monitor.display import StatusDisplay
-    from loscar_cli.monitor.status_text import format_notes
-    from loscar_proto.convert.status_json import to_json
 
     status = await client.status()
     if args.json:
@@ -83,12 +79,6 @@ async def _print_once(client: AdminClient, args: Namespace) -> None:
 
 async def _watch(client: AdminClient, args: Namespace) -> None:
     """Display the status until the run finishes."""
-    import asyncio
-
-    from loscar_cli.monitor.display import StatusDisplay
-    from loscar_cli.monitor.status_text import format_summary
-    from loscar_proto.convert.status_json import to_json
-
     status = await client.status()
     with StatusDisplay(sys.stdout, quiet=args.json, verbose=args.verbose) as display:
         while True:
@@ -108,8 +98,6 @@ async def _poll_until_reconnected(client: AdminClient, display: StatusDisplay, l
     Raises:
         ConnectError: If no server has replied by then.
     """
-    import asyncio
-
     deadline_s = None
     while True:
         try:
