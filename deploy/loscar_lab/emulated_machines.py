@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from argparse import Namespace
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from loscar_cli.options import parse_int, parse_slowdowns, split_per_worker, to_flag
-
-if TYPE_CHECKING:
-    from loscar_lab.netem.link_spec import LinkSpec
+from loscar_lab.netem.link_spec import LinkSpec, parse_links
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +39,6 @@ def read_machines(args: Namespace) -> EmulatedMachines:
     Raises:
         ConfigError: If a value is invalid, or a list does not match the number of workers.
     """
-    from loscar_lab.netem.link_spec import parse_links
-
     if args.rounds is None and args.duration is None and args.max_steps is None:
         args.duration = "30s"
     count = parse_int("--workers", args.workers, 1)

@@ -8,7 +8,6 @@ import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.extras import require_torch
@@ -19,14 +18,12 @@ from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.commands.run import prepare_run
 from loscar_lab.commands.simulate import simulation_plan
+from loscar_lab.comparison import BASELINE, RunResult, draw_comparison, find_common_loss, format_comparison
 from loscar_lab.emulated_machines import read_machines
 from loscar_lab.output import can_draw_charts
 from loscar_proto.system import require_unix
 from loscar_proto.system.atomic_files import write_json
 from loscar_proto.system.plugins import load_method
-
-if TYPE_CHECKING:
-    from loscar_lab.comparison import RunResult
 
 log = logging.getLogger("loscar")
 
@@ -54,7 +51,6 @@ def run(args: Namespace) -> int:
     if not args.simulate:
         require_unix("`loscar compare` without --simulate")
     require_torch()
-    from loscar_lab.comparison import BASELINE, draw_comparison, find_common_loss, format_comparison
 
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
     names = re.split(r",(?!\s*[\w-]+=)", args.method.replace(" ", ""))  # Commas also separate a method's options.
@@ -135,7 +131,6 @@ def fastest_machine_options(fleet_args: Namespace, fleet: RunResult, output: Pat
 def _train(name: str, args: Namespace, *, simulate: bool) -> RunResult:
     from loscar_cli.run_dir.report import write_report
     from loscar_cli.run_dir.saved_model import check_final_loss
-    from loscar_lab.comparison import RunResult
     from loscar_lab.demo.local import execute_run
     from loscar_lab.simulator.simulator import execute
 

@@ -6,11 +6,14 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.strict_json import print_json
+from loscar_core.protocol.config import RunConfig
 from loscar_lab.emulated_machines import read_machines
+from loscar_lab.netem.link_spec import LinkSpec
 
 if TYPE_CHECKING:
     from loscar_lab.demo.local import LocalRunConfig
@@ -68,10 +71,7 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
     Raises:
         ConfigError: If a value is invalid.
     """
-    from loscar._runner.config import WorkerOptions
-    from loscar_core.protocol.config import RunConfig
     from loscar_lab.demo.local import LocalRunConfig
-    from loscar_lab.netem.link_spec import LinkSpec
 
     machines = read_machines(args)
     config = options.read_run_config(machines.server_args)

@@ -6,6 +6,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
@@ -56,8 +57,6 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
     Raises:
         ConfigError: If an option is invalid, the task is unknown, or its data is missing.
     """
-    from loscar._runner.config import WorkerOptions
-
     if args.keep_models and args.output is None:
         raise ConfigError("--keep-models needs --output")
     machines = read_machines(args)
