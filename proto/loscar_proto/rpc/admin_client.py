@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc
 import numpy as np
+from google.protobuf.message import Message
 from typing_extensions import Self
 
 from loscar_core.errors import ConnectError, MalformedMessageError, ModelUnavailableError, RejectedError
@@ -114,25 +115,20 @@ class AdminClient:
             self._channel, self._metadata = await connect(self._target, self._security)
         return self._channel
 
-    async def status(self) -> RunStatus:
-        call = (await self._get_channel()).unary_unary(
-            STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString
-        )
+    async def _call_unary(self, path: str, request: Message, reply_type: type[Message]) -> Any:
+        method = (await self._get_channel()).unary_unary(path, response_deserializer=reply_type.FromString)
         try:
-            reply: pb.StatusReply = await call(pb.StatusRequest(), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
+            return await method(request.SerializeToString(), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
             raise from_rpc_error(error, self._target) from None
+
+    async def status(self) -> RunStatus:
+        reply = await self._call_unary(STATUS_METHOD, pb.StatusRequest(), pb.StatusReply)
         return from_json(reply.json)
 
     async def stop(self, reason: str) -> None:
         """Ask the server to finish the run after the open round."""
-        call = (await self._get_channel()).unary_unary(
-            STOP_METHOD, pb.StopRequest.SerializeToString, pb.StopReply.FromString
-        )
-        try:
-            await call(pb.StopRequest(reason=reason), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
-        except grpc.RpcError as error:
-            raise from_rpc_error(error, self._target) from None
+        await self._call_unary(STOP_METHOD, pb.StopRequest(reason=reason), pb.StopReply)
 
     async def fetch_model(self) -> FetchedModel:
         """Download the global model of one round. If the stream is cut, continue it in another call.
