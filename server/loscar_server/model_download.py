@@ -14,7 +14,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.convert.fields import layout_to_pb, position_to_pb
+from loscar_proto.convert.fields import CONVERTER, layout_to_pb
 from loscar_proto.rpc.outbox import MAX_LARGE_MESSAGE_DURATION_S, MIN_FRAGMENTS_PER_CALL
 from loscar_server.admission import AdmissionInterceptor, Context
 from loscar_server.nonblocking_model_copy import CopyAllocator, copy_state
@@ -128,7 +128,7 @@ class ModelDownloads:
                 chunk = pb.ModelChunk(total=size, offset=start, values=payload)
                 if start == 0:
                     chunk.layout.CopyFrom(layout_to_pb(layout))
-                    chunk.position.CopyFrom(position_to_pb(replica.position))
+                    chunk.position.CopyFrom(CONVERTER.to_pb(replica.position))
                 await self._admission.write_or_reject(context, chunk.SerializeToString())
                 start += count
         finally:

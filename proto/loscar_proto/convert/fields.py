@@ -7,6 +7,7 @@ from enum import IntEnum
 from functools import partial
 from typing import Any, TypeVar
 
+from loscar_core.compression.codecs import Payload
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.data.micro_batches import ScriptSetting
 from loscar_core.data.ranges import Range
@@ -103,14 +104,6 @@ def _tensor_spec_from_pb(spec: pb.TensorSpec) -> TensorSpec:
     return TensorSpec(
         spec.name, shape, spec.dtype, not spec.non_persistent, tuple(spec.fingerprint), tuple(spec.aliases)
     )
-
-
-def position_to_pb(position: Position) -> pb.Position:
-    return pb.Position(term=position.term, round=position.round)
-
-
-def position_from_pb(message: pb.Position) -> Position:
-    return Position(check_at_most(message.term, "term"), check_at_most(message.round, "round"))
 
 
 def term_history_to_pb(term_history: TermHistory) -> list[pb.TermStart]:
@@ -218,24 +211,6 @@ def ranges_from_pb(numbers: Sequence[int]) -> tuple[Range, ...]:
     return pairs
 
 
-def snapshot_chunk_to_pb(chunk: m.SnapshotChunk) -> pb.SnapshotChunk:
-    return pb.SnapshotChunk(
-        kind=enum_to_pb(chunk.kind),
-        offset=chunk.offset,
-        total=chunk.total,
-        values=bytes(chunk.values),
-        deflated_size=chunk.deflated_size,
-    )
-
-
-def snapshot_chunk_from_pb(message: pb.SnapshotChunk) -> m.SnapshotChunk:
-    try:
-        kind = m.SnapshotKind(message.kind)
-    except ValueError:
-        raise MalformedMessageError(f"unknown snapshot kind {message.kind}") from None
-    return m.SnapshotChunk(kind, message.offset, message.total, message.values, message.deflated_size)
-
-
 def sync_interval_from_pb(ms: int) -> int:
     return check_at_most(ms, "sync interval in ms", int(1000 * MAX_ELAPSED_S))
 
@@ -263,7 +238,7 @@ MIN_WORK_AMOUNT = 1e-6
 CONVERTER: DataclassConverter = DataclassConverter(
     type_converters={
         Layout: (layout_to_pb, layout_from_pb),
-        Position: (position_to_pb, position_from_pb),
+        Payload: (bytes, bytes),
         TermHistory: (term_history_to_pb, term_history_from_pb),
         RoundPlan: (plan_to_pb, plan_from_pb),
         RunConfig: (config_to_pb, config_from_pb),
@@ -276,6 +251,7 @@ CONVERTER: DataclassConverter = DataclassConverter(
             name: partial(check_at_most, description=name)
             for name in ("term", "members", "base_round", "residual_lost_round", "generation", "generation_round")
         },
+        (Position, "round"): partial(check_at_most, description="round"),
         (m.SnapshotHeader, "steps"): partial(check_at_most, description="step count"),
         (m.CatchUp, "steps"): partial(check_at_most, description="step count"),
         (m.StopRun, "reason"): sanitize_text,

@@ -24,8 +24,6 @@ from loscar_proto.convert.fields import (
     inclusion_to_pb,
     plan_from_pb,
     plan_to_pb,
-    snapshot_chunk_from_pb,
-    snapshot_chunk_to_pb,
     sync_interval_from_pb,
 )
 from loscar_proto.convert.reflection import check_at_most
@@ -59,8 +57,6 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 num_edits=message.num_edits,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
-        case m.SnapshotChunk():
-            return pb.WorkerMessage(snapshot_chunk=snapshot_chunk_to_pb(message)).SerializeToString()
         case _:
             return _encode_by_reflection(pb.WorkerMessage, message)
 
@@ -124,8 +120,6 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 count=message.count,
             )
             return pb.ServerMessage(aggregate_chunk=chunk).SerializeToString()
-        case m.SnapshotChunk():
-            return pb.ServerMessage(snapshot_chunk=snapshot_chunk_to_pb(message)).SerializeToString()
         case m.Commit():
             commit = pb.Commit(
                 round=message.round,
@@ -226,13 +220,12 @@ def _make_decoders(envelope_type: Any, **overrides: Callable[[Any], Any]) -> dic
 
 
 _WORKER_DECODERS: dict[str, Callable[[Any], m.WorkerMessage]] = _make_decoders(
-    pb.WorkerMessage, contribution=_contribution_from_pb, snapshot_chunk=snapshot_chunk_from_pb, hello=_hello_from_pb
+    pb.WorkerMessage, contribution=_contribution_from_pb, hello=_hello_from_pb
 )
 _SERVER_DECODERS: dict[str, Callable[[Any], m.ServerMessage]] = _make_decoders(
     pb.ServerMessage,
     aggregate_chunk=_aggregate_chunk_from_pb,
     commit=_commit_from_pb,
-    snapshot_chunk=snapshot_chunk_from_pb,
     welcome=_welcome_from_pb,
 )
 
