@@ -31,7 +31,7 @@ See also `loscar COMMAND --help`, --version and --print-completion SHELL.
 """
 
 
-class DefaultsHelpFormatter(argparse.HelpFormatter):
+class DefaultsHelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Appends each option's default to its help, and keeps the line breaks of examples."""
 
     def __init__(self, prog: str) -> None:
@@ -41,9 +41,6 @@ class DefaultsHelpFormatter(argparse.HelpFormatter):
         if action.default in (None, False, argparse.SUPPRESS) or not action.option_strings:
             return action.help
         return f"{action.help or ''} (default: {action.default})".strip()
-
-    def _fill_text(self, text: str, width: int, indent: str) -> str:
-        return text
 
 
 class _Parser(ArgumentParser):
@@ -63,7 +60,7 @@ class _Parser(ArgumentParser):
 
 
 class MainParser(_Parser):
-    """Parser of `loscar` itself. Its help lists the commands in groups, and is also shown if there are no arguments."""
+    """Parser of `loscar` itself. Its help lists the commands in groups."""
 
     def format_help(self) -> str:
         lines = []
@@ -71,11 +68,6 @@ class MainParser(_Parser):
             lines.append(f"{title}:")
             lines += [f"  {name:<10} {command.summary}" for name, command in commands.items()]
         return _MAIN_HELP.format(description=self.description, commands="\n".join(lines))
-
-    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        if args == []:
-            args = ["--help"]
-        return super().parse_known_args(args, namespace)
 
 
 class CommandParser(_Parser):

@@ -59,13 +59,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # PID 1 of a container ignores signals that have no handler, and commands install their handlers only after
         # slow imports. Use os._exit, because an import may swallow SystemExit.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-    argv = list(sys.argv[1:] if arguments is None else arguments)
+    argv = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
     try:
         with exit_on_interrupt():
-            args = build_parser(argv[0] if argv else "").parse_args(argv)
+            args = build_parser(argv[0]).parse_args(argv)
         default_format = log_format.default_format(runs_command=bool(getattr(args, "command", None)))
         log_format.configure(args.log_level, getattr(args, "log_format", "text") or default_format)
-        if argv and argv[0] in UNIX_COMMANDS:
+        if argv[0] in UNIX_COMMANDS:
             require_unix(f"`loscar {argv[0]}`")
         if args.exit_with_parent:
             from loscar_cli.launch.processes import exit_with_parent
