@@ -12,6 +12,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from loscar_core.errors import LoscarError, MalformedMessageError
@@ -95,22 +96,20 @@ def _message_bytes_at(bytes_per_s: float) -> float:
     return min(large_bytes, bytes_per_s * MAX_MESSAGE_DURATION_S)
 
 
+@dataclass(frozen=True, slots=True)
 class LazyMessage:
     """A queued message that is encoded only when it is sent, to save memory.
 
-    Args:
+    Attributes:
         size: Approximate encoded size in bytes.
         encode: Returns the encoded message.
     """
 
-    __slots__ = ("_size", "encode")
-
-    def __init__(self, size: int, encode: Callable[[], bytes]) -> None:
-        self._size = size
-        self.encode = encode
+    size: int
+    encode: Callable[[], bytes]
 
     def __len__(self) -> int:
-        return self._size
+        return self.size
 
 
 class _QueuedMessage(NamedTuple):
@@ -399,9 +398,8 @@ class Outbox:
         if self._uses_receipts:
             self._unconfirmed.append(piece)
         paid_s = self._limit.outgoing.charge(len(piece.data), now)
-        if (
-            not piece.is_urgent
-        ):  # Otherwise each heartbeat would put this stream behind the others that share the limit.
+        # A heartbeat must not put this stream behind the others that share the limit.
+        if not piece.is_urgent:
             self._paced_until_s = paid_s
             self._data_end = self.window.sent_bytes
 
