@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from loscar_core.data.ranges import merge_ranges
 from loscar_lab.netem.link_spec import OneWayLinkSpec
@@ -56,3 +57,23 @@ class OneWayLinkModel:
             if outage_end_s > start_s:
                 end_s += outage_end_s - max(outage_begin_s, start_s)
         return end_s
+
+
+@dataclass(eq=False)
+class OrderedChannel:
+    """One direction of a connection. Like TCP, it delivers messages in order even if the link has jitter.
+
+    Attributes:
+        bytes_sent: Total size of the messages so far, including framing.
+        last_arrival_s: Time at which the latest message arrives.
+    """
+
+    model: OneWayLinkModel
+    bytes_sent: int = 0
+    last_arrival_s: float = 0.0
+
+    def send(self, now: float, num_bytes: int) -> float:
+        """Account for a message of `num_bytes` that is sent at `now`, and return its arrival time."""
+        self.bytes_sent += num_bytes
+        self.last_arrival_s = max(self.last_arrival_s, self.model.compute_arrival_time(now, num_bytes))
+        return self.last_arrival_s

@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
 
-from loscar_lab.netem.link_model import OneWayLinkModel
+from loscar_lab.netem.link_model import OneWayLinkModel, OrderedChannel
 from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_proto.rpc.address import format_address, make_listen_error
 
@@ -72,21 +72,13 @@ class _Stream:
         self._direction = direction
         self._source = source
         self._sink = sink
-        self._last_arrival_s = opens_s
+        self.channel = OrderedChannel(direction.model, last_arrival_s=opens_s)
         self._opens_s = opens_s
         self._in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
         self._buffered_bytes = 0
         self._has_capacity = asyncio.Event()
         if direction.socket_bytes is not None:
             source.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, direction.socket_bytes)
-
-    def arrival_s(self, size: int) -> float:
-        """Queue `size` bytes on the link now, and return their arrival time."""
-        # Jitter must not reorder the bytes of a connection.
-        self._last_arrival_s = max(
-            self._last_arrival_s, self._direction.model.compute_arrival_time(time.monotonic(), size)
-        )
-        return self._last_arrival_s
 
     async def read_source(self) -> None:
         """Read from the source, as far as the link has capacity, until end of stream. Raises OSError on a reset."""
@@ -104,7 +96,7 @@ class _Stream:
             # The end of the stream becomes an empty chunk, which is delayed like a packet.
             chunks = [data[offset : offset + size] for offset in range(0, len(data) or 1, size)]
             # Chunks behind a delayed chunk arrive at the same time, so they are written together.
-            for at_s, group in groupby(chunks, lambda chunk: self.arrival_s(len(chunk))):
+            for at_s, group in groupby(chunks, lambda chunk: self.channel.send(time.monotonic(), len(chunk))):
                 self._in_flight.put_nowait((at_s, b"".join(group)))
             if not data:
                 return
@@ -242,7 +234,7 @@ class LinkProxy:
             done, _ = await asyncio.wait(jobs, return_when=asyncio.FIRST_EXCEPTION)
             for job in done:
                 if (error := job.exception()) is not None:
-                    await _sleep_until(jobs[job].arrival_s(0))
+                    await _sleep_until(jobs[job].channel.send(time.monotonic(), 0))
                     raise error
         finally:
             for job in jobs:

@@ -31,7 +31,7 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.netem.link_model import OneWayLinkModel
+from loscar_lab.netem.link_model import OneWayLinkModel, OrderedChannel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.events import EventQueue
@@ -46,7 +46,7 @@ from loscar_lab.simulator.result import (
     summarize,
 )
 from loscar_lab.simulator.worker import SimulatedSync
-from loscar_lab.simulator.worker_state import OrderedChannel, SimulatedWorker
+from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.system.plugins import load_method
 
 RUN_ID = b"simulated run..."

@@ -6,29 +6,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from loscar._runner.trainer import Trainer
-from loscar_lab.netem.link_model import OneWayLinkModel
+from loscar_lab.netem.link_model import OrderedChannel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.worker import SimulatedSync
-
-
-@dataclass(eq=False)
-class OrderedChannel:
-    """One direction of a simulated link. Like TCP, it delivers messages in order even if the link has jitter.
-
-    Attributes:
-        bytes_sent: Total size of the messages so far, including framing.
-        last_arrival_s: Virtual time at which the latest message arrives.
-    """
-
-    model: OneWayLinkModel
-    bytes_sent: int = 0
-    last_arrival_s: float = 0.0
-
-    def send(self, now: float, num_bytes: int) -> float:
-        """Account for a message of `num_bytes` that is sent at `now`, and return its arrival time."""
-        self.bytes_sent += num_bytes
-        self.last_arrival_s = max(self.last_arrival_s, self.model.compute_arrival_time(now, num_bytes))
-        return self.last_arrival_s
 
 
 @dataclass(eq=False)
