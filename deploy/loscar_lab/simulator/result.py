@@ -107,11 +107,10 @@ class SimulationPlan:
 
 @dataclass(frozen=True, slots=True)
 class SimulatedMerge:
-    """A round that worker number `worker` has merged, with the total bytes on the worker's link until then."""
+    """A round that worker number `worker` has merged, with the total bytes on the worker's downlink until then."""
 
     worker: int
     record: RoundRecord
-    wire_up: int
     wire_down: int
 
 
@@ -140,7 +139,6 @@ class SimulationResult:
     """The result of a simulation.
 
     Attributes:
-        started_s: Virtual time at which the run's clock started.
         status: The server's status at the end of the run.
         workers: Each worker's result, as a real worker writes it to workers/NAME.json.
         vectors: Each worker's final local model as float32: the parameters, followed by the buffers.
@@ -153,7 +151,6 @@ class SimulationResult:
         distances: (round, distance from the mean) for every merge, for methods that keep the workers apart.
     """
 
-    started_s: float = 0.0
     status: RunStatus = field(default_factory=RunStatus)
     workers: list[dict[str, Any]] = field(default_factory=list)
     vectors: list[Floats] = field(default_factory=list)

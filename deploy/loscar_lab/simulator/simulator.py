@@ -190,9 +190,7 @@ class Simulation:
     # --- Messages and timers --------------------------------------------------------------------------------
 
     def _on_server_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
-        for effect in effects:
-            if isinstance(effect, fx.RunStarted):
-                self._result.started_s = self._events.now - effect.elapsed_s
+        """Observe the actions that the server has requested. Benchmarks override this method."""
 
     def _on_delivery(self, worker: SimulatedWorker) -> None:
         """Let a worker that is joining or blocked continue, if the message that it just received allows that."""
@@ -274,8 +272,7 @@ class Simulation:
         if self._recorder is not None:
             self._recorder.record_round(f"w{index}", record)
         if self._on_merge is not None:
-            worker = self._workers[index]
-            self._on_merge(SimulatedMerge(index, record, worker.uplink.bytes_sent, worker.downlink.bytes_sent))
+            self._on_merge(SimulatedMerge(index, record, self._workers[index].downlink.bytes_sent))
         kind = RoundKind[record.kind.upper()]
         # A final round makes the local models equal, and a straggler's rounds are numbered separately.
         if kind.ends_training or kind.is_async:
