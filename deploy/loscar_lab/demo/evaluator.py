@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
-from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
 from loscar_cli.launch.processes import init_child_process
 from loscar_core.errors import LoscarError
+from loscar_lab.simulator.evaluator import Evaluator
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.system import event_loops
@@ -32,8 +32,7 @@ POLL_INTERVAL_S = 0.05
 
 async def evaluate_global_model(client: AdminClient, task: Task, eval_every: int) -> AsyncIterator[dict[str, Any]]:
     """Yield a record for evaluations.jsonl whenever the run passes a multiple of `eval_every` rounds, until it ends."""
-    model = task.make_model(0)
-    flat_model = FlatModel(model)
+    evaluator = Evaluator(task, seed=0)
     due_round = eval_every
     while (status := await client.status()).phase != "finished":
         if status.round < due_round:
@@ -41,9 +40,7 @@ async def evaluate_global_model(client: AdminClient, task: Task, eval_every: int
             continue
         # The server copies its model when the download begins, so the status just before has the model's run time.
         fetched = await client.fetch_model()
-        flat_model.load_parameters(fetched.vector)
-        flat_model.load_buffers(fetched.buffers)
-        result = task.evaluate(model)
+        result = evaluator.evaluate(fetched.vector, fetched.buffers)
         round_ = fetched.position.round
         yield {
             "round": round_,
