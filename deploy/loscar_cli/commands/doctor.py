@@ -121,7 +121,6 @@ def check_torch() -> str:
 
 
 def check_listen_address(address: str) -> str:
-
     require_unix("`loscar server`")
     check_port_free(*parse_address(address, "--listen"))
     return f"{address} is free"
@@ -132,7 +131,6 @@ def report_missing_join_url() -> str:
 
 
 def check_server(target: str | None, security: ClientSecurity) -> str:
-
     from loscar_proto.rpc.admin_client import AdminClient
 
     async def query_status() -> str:

@@ -38,7 +38,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-
     expires = 0
     if args.expires is not None:
         if (problem := detect_wrong_clock()) is not None:

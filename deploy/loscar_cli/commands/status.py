@@ -66,7 +66,6 @@ def _print_finished_run(*, as_json: bool) -> bool:
 
 
 async def _print_once(client: AdminClient, args: Namespace) -> None:
-
     status = await client.status()
     if args.json:
         print_json_text(to_json(status))
