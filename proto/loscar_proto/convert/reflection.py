@@ -86,7 +86,6 @@ class DataclassConverter:
             message_type = self._message_types.get(cls) or getattr(pb, cls.__name__)
             hints = get_type_hints(cls)
             field_mappings: list[_FieldMapping] = []
-            self._mappings[cls] = message_type, field_mappings
             for field in fields(cls):
                 name = field.name
                 hint = hints[name]
@@ -94,6 +93,7 @@ class DataclassConverter:
                 write, read = self._make_converters(hint, name, optional=optional)
                 read = self._field_readers.get((cls, name)) or self._field_readers.get(name, read)
                 field_mappings.append((name, write, read, _default_factory(field, hint) if optional else None))
+            self._mappings[cls] = message_type, field_mappings  # Other threads must not see a partial list.
         return self._mappings[cls]
 
     def _make_converters(
