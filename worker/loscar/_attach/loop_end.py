@@ -16,6 +16,7 @@ import math
 import operator
 import os
 import sys
+import traceback
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -38,19 +39,15 @@ _FUNCTIONS |= {"trange": range, "tqdm": lambda values, *_: values}
 _FUNCTIONS |= {"min": lambda *values: min(values), "max": lambda *values: max(values)}  # These consume no iterator.
 
 
-def script_frames(frame: FrameType | None) -> list[FrameType]:
-    """Return `frame` and its callers, innermost first, without the frames of PyTorch and LOSCAR."""
-    frames = []
-    while frame is not None:
-        if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES):
-            frames.append(frame)
-        frame = frame.f_back
-    return frames
+def script_frames() -> list[FrameType]:
+    """Return the running frames, innermost first, without the frames of PyTorch and LOSCAR."""
+    stack = traceback.walk_stack(sys._getframe(1))
+    return [frame for frame, _ in stack if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES)]
 
 
 def current_stack() -> list[Line]:
     """Return the lines that the script is running, outermost first."""
-    return [(frame.f_code, frame.f_lineno) for frame in reversed(script_frames(sys._getframe()))]
+    return [(frame.f_code, frame.f_lineno) for frame in reversed(script_frames())]
 
 
 @functools.cache  # The user may edit the file while it runs.
@@ -166,9 +163,9 @@ class TrainingLoops:
         """Whether the source of a training loop is known."""
         return any(self._loops.values()) and not self._is_source_outdated
 
-    def _training_frames(self, innermost: FrameType) -> list[FrameType]:
+    def _training_frames(self) -> list[FrameType]:
         """Return the script's frames, innermost first, without those that have been at their line since the setup."""
-        frames = script_frames(innermost)
+        frames = script_frames()
         lines = [(frame.f_code, frame.f_lineno) for frame in reversed(frames)]
         num_outer = max(len(list(takewhile(bool, map(operator.eq, lines, stack)))) for stack in self._setup_stacks)
         return frames[: len(frames) - num_outer]
@@ -176,7 +173,7 @@ class TrainingLoops:
     def record_step(self) -> None:
         """Remember the lines that have led to the current optimizer step, and later calls of the same functions."""
         callees = {"step"}
-        for frame in self._training_frames(sys._getframe()):
+        for frame in self._training_frames():
             code, line = frame.f_code, frame.f_lineno
             if (code, line) not in self._known_lines:
                 if all(known.co_filename != code.co_filename for known, _ in self._known_lines):
@@ -203,7 +200,7 @@ class TrainingLoops:
 
     def _running_loops(self) -> list[tuple[_TrainingLoop, FrameType]]:
         """Return the training loops around the caller, innermost first."""
-        frames = self._training_frames(sys._getframe())
+        frames = self._training_frames()
         return [(loop, frame) for frame in frames for loop in reversed(self._enclosing_loops(frame))]
 
     def outermost_range(self, *, accumulates: bool) -> range | None:
@@ -240,7 +237,7 @@ class TrainingLoops:
         """Return False if the lines that have taken optimizer steps cannot be reached from the caller anymore."""
         if not self.has_source or sys.exc_info()[1] is not None:  # A failing script must not end the run.
             return True
-        frames = [frame for frame in self._training_frames(sys._getframe()) if frame.f_code in self._last_lines]
+        frames = [frame for frame in self._training_frames() if frame.f_code in self._last_lines]
         if frames and frames[0].f_lineno <= self._last_lines[frames[0].f_code]:
             return True
         return any(

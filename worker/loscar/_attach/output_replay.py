@@ -25,7 +25,6 @@ from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -64,13 +63,9 @@ CallSite = tuple[tuple[str, int], ...]
 
 def call_site() -> CallSite:
     """Return a key that is equal for two calls if they come from the same line through the same chain of calls."""
-    frames = []
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        if frame.f_code.co_filename != __file__:  # `_Output.backward` must not change the key.
-            frames.append((frame.f_code.co_filename, frame.f_lineno))
-        frame = frame.f_back
-    return tuple(frames)
+    frames = traceback.walk_stack(sys._getframe(1))
+    # `_Output.backward` must not change the key.
+    return tuple((frame.f_code.co_filename, line) for frame, line in frames if frame.f_code.co_filename != __file__)
 
 
 class _Output(Tensor):
