@@ -87,11 +87,6 @@ class DisconnectedWorkers:
         deadlines = {worker_id: absence.since_s + self._timeout_s for worker_id, absence in self._absences.items()}
         return {worker_id: deadline_s for worker_id, deadline_s in deadlines.items() if now < deadline_s}
 
-    def display_name(self, worker_id: bytes) -> str:
-        """Return the name of a disconnected worker for log messages."""
-        absence = self._absences.get(worker_id)
-        return "a worker of the last server" if absence is None or not absence.name else absence.name
-
     def names_counted_in_mean(self, state: GlobalModelReplica, present: Collection[Member]) -> list[str]:
         """Return the names of the disconnected workers that still count in the divisor of the next round's mean.
 
@@ -106,10 +101,6 @@ class DisconnectedWorkers:
     def names_by_worker(self) -> dict[bytes, str]:
         """Return the known names of the disconnected workers, by worker ID."""
         return {worker_id: name for name, worker_id in self._by_name.items()}
-
-    def names(self) -> list[str]:
-        """Return the known names of the disconnected workers."""
-        return list(self._by_name)
 
 
 def _has_covered_model(state: GlobalModelReplica, round_: int) -> bool:

@@ -192,7 +192,8 @@ class SyncAggregator(Aggregator):
             accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
             self.weighting.on_round_opened(
-                plan, [*(member.name for member in self.members.workers()), *self.disconnected.names()]
+                plan,
+                [*(member.name for member in self.members.workers()), *self.disconnected.names_by_worker().values()],
             )
         self.set_open_round(accumulator, now)
         first_opened_s = self.barrier.timing.first_opened_s if reopened and self.barrier is not None else now
@@ -357,8 +358,10 @@ class SyncAggregator(Aggregator):
 
     def display_names(self, workers: Collection[bytes]) -> list[str]:
         """Return the sorted names of the workers with these IDs, whether they are connected or not."""
-        names = {member.worker_id: member.name for member in self.members.workers()}
-        return sorted(names.get(worker) or self.disconnected.display_name(worker) for worker in workers)
+        names = self.disconnected.names_by_worker() | {
+            member.worker_id: member.name for member in self.members.workers()
+        }
+        return sorted(names.get(worker, "a worker of the last server") for worker in workers)
 
     def is_idle(self, member: Member) -> bool:
         """Return whether the member has no weight because it has taken no steps recently."""
