@@ -21,8 +21,8 @@ from loscar_core.protocol.transfer_sizes import MemoryLimits
 
 class _LoggedChunk(NamedTuple):
     header: AggregateChunk  # Without `values` and `indices`, which are in the ring buffer.
-    values_bytes: int
-    indices_bytes: int
+    values_span: range
+    indices_span: range
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,14 +63,11 @@ class AggregateLog:
             return
         while self._rounds and self._num_written + num_bytes - self._rounds[0].start > capacity:
             self._rounds.popleft()
-        headers = [
-            _LoggedChunk(replace(chunk, values=b"", indices=b""), len(chunk.values), len(chunk.indices))
-            for chunk in chunks
-        ]
-        self._rounds.append(_LoggedRound(round_, self._num_written, num_bytes, headers))
+        logged = _LoggedRound(round_, self._num_written, num_bytes, [])
         for chunk in chunks:
-            self._write(memoryview(chunk.values))
-            self._write(memoryview(chunk.indices))
+            header = replace(chunk, values=b"", indices=b"")
+            logged.chunks.append(_LoggedChunk(header, self._write(chunk.values), self._write(chunk.indices)))
+        self._rounds.append(logged)
 
     def num_bytes(self, after: int, until: int) -> int | None:
         """Return the payload bytes of the rounds `after + 1` to `until`, or None if the log lacks any of them."""
@@ -80,26 +77,24 @@ class AggregateLog:
     def chunks(self, after: int, until: int) -> Iterator[AggregateChunk]:
         """Yield the messages of the rounds `after + 1` to `until`. They do not share memory with the log."""
         for logged in self._rounds:
-            if not after < logged.number <= until:
-                continue
-            start = logged.start
-            for header, values_bytes, indices_bytes in logged.chunks:
-                values = self._read(start, values_bytes)
-                indices = self._read(start + values_bytes, indices_bytes)
-                start += values_bytes + indices_bytes
-                yield replace(header, values=values, indices=indices)
+            if after < logged.number <= until:
+                for header, values_span, indices_span in logged.chunks:
+                    yield replace(header, values=self._read(values_span), indices=self._read(indices_span))
 
-    def _write(self, data: memoryview) -> None:
-        head, tail = self._views(self._num_written, len(data))
-        head[:] = data[: len(head)]
-        tail[:] = data[len(head) :]
-        self._num_written += len(data)
+    def _write(self, data: bytes | memoryview) -> range:
+        """Append `data` to the ring buffer, and return its positions among all bytes written."""
+        span = range(self._num_written, self._num_written + len(data))
+        head, tail = self._views(span)
+        head[:] = memoryview(data)[: len(head)]
+        tail[:] = memoryview(data)[len(head) :]
+        self._num_written = span.stop
+        return span
 
-    def _read(self, start: int, size: int) -> bytes:
-        return b"".join(self._views(start, size))
+    def _read(self, span: range) -> bytes:
+        return b"".join(self._views(span))
 
-    def _views(self, start: int, size: int) -> tuple[memoryview, memoryview]:
-        """Return the memory of `size` bytes from position `start`: before the ring wraps around, and after."""
-        offset = start % len(self._ring)
-        head = self._ring[offset : offset + size]
-        return head, self._ring[: size - len(head)]
+    def _views(self, span: range) -> tuple[memoryview, memoryview]:
+        """Return the memory of the bytes at the positions `span`: before the ring wraps around, and after."""
+        offset = span.start % len(self._ring)
+        head = self._ring[offset : offset + len(span)]
+        return head, self._ring[: len(span) - len(head)]
