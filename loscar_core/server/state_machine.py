@@ -303,9 +303,8 @@ class ServerStateMachine(ServerState):
     def _on_heartbeat(self, member: Member, heartbeat: Heartbeat) -> None:
         report = heartbeat.report
         committed_round = None
-        is_discarded = False
+        is_discarded = self.is_quarantined(member)
         if self.handler.aggregator is not None:
-            is_discarded = self.handler.aggregator.weighting.guard.is_quarantined(member.name)
             self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps)
             committed_round = self.handler.aggregator.aggregator_for(member).replica.position.round
         has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0

@@ -397,8 +397,6 @@ _REPORT_FIELDS = {spec.name for spec in fields(WorkerReport)} & {spec.name for s
 def _member_status(
     member: Member, machine: ServerStateMachine, now: float, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
-    aggregator = machine.handler.aggregator
-    is_quarantined = aggregator is not None and aggregator.weighting.guard.is_quarantined(member.name)
     report = member.stats.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)
@@ -406,7 +404,7 @@ def _member_status(
     return MemberStatus(
         name=member.name,
         slot=member.slot,
-        state=QUARANTINED if is_quarantined else member.state.value,
+        state=QUARANTINED if machine.is_quarantined(member) else member.state.value,
         batches_per_second=batch_rate.per_s if batch_rate else None,
         steps_per_second=member.stats.speed.steps_per_s,
         work_fraction=work_fractions.get(member.name, 0.0),
