@@ -47,11 +47,6 @@ class MemberJoined:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberLeft:
-    departure: Departure
-
-
-@dataclass(frozen=True, slots=True)
 class RunStarted:
     """Reports that this server has opened its first round.
 
@@ -147,7 +142,7 @@ ServerEffect = (
     | CloseStream
     | StreamRejected
     | MemberJoined
-    | MemberLeft
+    | Departure
     | RunStarted
     | AsyncUpdateApplied
     | RoundCommitted

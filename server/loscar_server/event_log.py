@@ -33,6 +33,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server import effects as fx
+from loscar_core.server.membership.member_table import Departure
 from loscar_proto.system.atomic_files import BestEffortWrites, append_lines, explain_write_error
 from loscar_proto.system.log_rotation import rotate_if_large
 
@@ -94,7 +95,7 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "address": caller.address,
                 "join_url_name": caller.join_url_name,
             }
-        case fx.MemberLeft(departure):
+        case Departure() as departure:
             return {
                 "event": "gone",
                 "name": departure.name,

@@ -25,6 +25,7 @@ from loscar_core.errors import (
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.server import effects as fx
+from loscar_core.server.membership.member_table import Departure
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import config_to_dict
@@ -58,7 +59,7 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
     match effect:
         case fx.MemberJoined(name, _, caller):
             return logging.INFO, f"{name} joined" + (f" ({caller})" if caller.address else "")
-        case fx.MemberLeft(departure):
+        case Departure() as departure:
             return logging.INFO, f"{departure.name} left" + (f": {departure.detail}" if departure.detail else "")
         case fx.RunStarted(position, members):
             action = f"resumed training at round {position.round}" if position.round > 0 else "started training"

@@ -243,7 +243,7 @@ class ServerState:
 
     def remove(self, member: Member, reason: LeaveReason, detail: str, *, exits: bool = False) -> None:
         """Remove a member without closing its stream. If `exits` is true, the worker is not expected to return."""
-        self.effects.append(fx.MemberLeft(self.members.remove(member, reason, detail, self.now)))
+        self.effects.append(self.members.remove(member, reason, detail, self.now))
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
         num_unsent = self.count_unsent_micro_batches(member)

@@ -19,6 +19,7 @@ from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerRepor
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.member_table import Departure
 from loscar_core.server.state_machine import ServerStateMachine
 
 HERE = Path(__file__).parent
@@ -114,7 +115,7 @@ class Conversation(Cluster):
         match effect:
             case fx.LogLine(text):
                 self._record([], "server", text)
-            case fx.MemberLeft(member):
+            case Departure() as member:
                 self._record([], "server", f"{member.name} is gone: {member.detail}")
             case fx.RunFinished(reason):
                 self._record([], "server", f"the run is over: {reason}")

@@ -23,7 +23,7 @@ from loscar_core.protocol.messages import (
     Welcome,
 )
 from loscar_core.protocol.worker_identity import make_incarnation_id
-from loscar_core.server import effects as fx
+from loscar_core.server.membership.member_table import Departure
 
 
 def test_a_worker_gets_the_smallest_free_slot() -> None:
@@ -216,7 +216,7 @@ def test_every_departure_has_a_reason() -> None:
     server.send(2, Leave(LeaveReason.DIVERGED, "bad memory"))
     server.send(3, Contribution(9, 1, 0, b"", 0))
     server.tick(100.0)
-    reasons = [d.departure.reason for d in server.logged(fx.MemberLeft)]
+    reasons = [d.reason for d in server.logged(Departure)]
     assert reasons == [LeaveReason.STREAM_CLOSED, LeaveReason.DIVERGED, LeaveReason.REJECTED, LeaveReason.LEASE_EXPIRED]
     assert server.closed[2].goodbye == Goodbye(LeaveReason.DIVERGED, "bad memory")
     assert server.machine.members.departures.counts[LeaveReason.DIVERGED] == 1
