@@ -342,10 +342,7 @@ class InterruptedRunError(LoscarError):
 
 def all_errors() -> list[type[LoscarError]]:
     """Return `LoscarError` and all of its subclasses, each after its base class."""
-    classes: list[type[LoscarError]] = []
-    pending: list[type[LoscarError]] = [LoscarError]
-    while pending:
-        cls = pending.pop(0)
-        classes.append(cls)
-        pending.extend(cls.__subclasses__())
+    classes: list[type[LoscarError]] = [LoscarError]
+    for cls in classes:  # The loop also visits the classes that it appends.
+        classes.extend(cls.__subclasses__())
     return classes
