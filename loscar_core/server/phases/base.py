@@ -171,9 +171,6 @@ class ServerState:
     def log(self, text: str) -> None:
         self.effects.append(fx.LogLine(text))
 
-    def debug(self, text: str) -> None:
-        self.effects.append(fx.LogLine(text, is_debug=True))
-
     def warn(self, text: str, *members: Member | None) -> None:
         """Log a warning and keep it for the status. Also send it to the logs of those `members` that are connected."""
         self.accountant.add_warning(text)

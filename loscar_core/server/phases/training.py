@@ -535,7 +535,7 @@ class Training(PhaseHandler):
             self._lost_progress.on_final_round(accumulator)
         self._report_dropped_steps()
         if (change := aggregator.autotune(self.now)) is not None:
-            server.debug(change)
+            server.emit(fx.LogLine(change, is_debug=True))
         next_plan = self._next_plan()
         elapsed_s = self.elapsed_s(self.now)
         if next_plan.kind is RoundKind.END:

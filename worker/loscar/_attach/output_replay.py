@@ -379,11 +379,6 @@ class OutputReplay:
 
     def _install_interceptor(self, module: nn.Module) -> None:
         self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.
-        # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
-        # `setattr` would not do: wrappers, such as Lightning Fabric's, pass it on to the module that they call.
-        vars(module)["_compiled_call_impl"] = self._make_interceptor(module)
-
-    def _make_interceptor(self, module: nn.Module) -> Callable[..., Any]:
         call = self._original_calls[module] or module._call_impl
 
         def intercepted(*args: Any, **kwargs: Any) -> Any:
@@ -395,7 +390,9 @@ class OutputReplay:
             self._unconfirmed.discard(module)
             return call(*args, **kwargs) if self.is_suspended else self._call_or_replay(module, call, args, kwargs)
 
-        return intercepted
+        # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
+        # `setattr` would not do: wrappers, such as Lightning Fabric's, pass it on to the module that they call.
+        vars(module)["_compiled_call_impl"] = intercepted
 
     def _call_or_replay(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         site = call_site(), id(module), module.training

@@ -27,8 +27,15 @@ class ScheduleCutOffCheck:
     def before_step(self, optimizer: Optimizer, *, has_run_finished: bool) -> None:
         if has_run_finished:
             self.warn_if_cut_off()
-        else:
-            self._record(optimizer)
+            return
+        rates = (group.get("lr") for group in optimizer.param_groups)
+        # Reading a rate from a GPU would make every step wait for it.
+        readable = [float(r) for r in rates if r is not None and (not isinstance(r, Tensor) or r.is_cpu)]
+        if readable:
+            rate = max(readable)
+            self._has_changed |= self._last_rate not in (None, rate)
+            self._highest_rate = max(self._highest_rate, rate)
+            self._last_rate = rate
 
     def warn_if_cut_off(self) -> None:
         rate = self._last_rate or 0.0
@@ -41,13 +48,3 @@ class ScheduleCutOffCheck:
                 rate,
                 100 * rate / self._highest_rate,
             )
-
-    def _record(self, optimizer: Optimizer) -> None:
-        rates = (group.get("lr") for group in optimizer.param_groups)
-        # Reading a rate from a GPU would make every step wait for it.
-        readable = [float(r) for r in rates if r is not None and (not isinstance(r, Tensor) or r.is_cpu)]
-        if readable:
-            rate = max(readable)
-            self._has_changed |= self._last_rate not in (None, rate)
-            self._highest_rate = max(self._highest_rate, rate)
-            self._last_rate = rate

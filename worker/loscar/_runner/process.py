@@ -80,9 +80,6 @@ class GracefulShutdown:
         self._session: Session | None = None
         self._joining = False
 
-    def install(self) -> None:
-        ShutdownSignalHandler(self._on_signal).install()
-
     def join_interruptibly(self, join: Callable[[], Session]) -> Session:
         """Call `join`. Raises InterruptedRunError when a signal comes before it returns."""
         if not self.requested:
@@ -97,7 +94,7 @@ class GracefulShutdown:
             raise InterruptedRunError("interrupted before the run started")
         return self._session
 
-    def _on_signal(self, signum: signal.Signals, is_repeated: bool) -> None:
+    def on_signal(self, signum: signal.Signals, is_repeated: bool) -> None:
         if is_repeated:
             os._exit(128 + signum)
         if self.requested:
@@ -184,7 +181,7 @@ def run_worker(
     if has_seen_end:  # Only a server that has extended the run has work for this worker.
         options = replace(options, connect_timeout_s=min(options.connect_timeout_s, FINISHED_RUN_CONNECT_TIMEOUT_S))
     shutdown = GracefulShutdown()
-    shutdown.install()
+    ShutdownSignalHandler(shutdown.on_signal).install()
     task = load_task(options.task, options.data_dir, batch_size=options.batch_size, lr=options.lr)
     # Checked here, before this worker takes a slot in the run.
     partition(task.labels(), options.partition, options.num_partitions, options.slot or 0, options.seed)
