@@ -227,13 +227,11 @@ class ContributionLog:
             term = term_history.term_of(run_round)
             if run_round > last_round:
                 correction = self.revert_outcome(record)
-            elif entry is None:
+            elif entry is None or entry.sort_key > record.sort_key:
+                # If a later contribution is included, the worker knew this record's outcome when it sent that one.
                 correction = self.record_outcome(record, record.outcomes.get(term, 0), term)
             elif entry.sort_key == record.sort_key:
                 correction = self.record_outcome(record, entry.buckets if term in record.terms else 0, term)
-            elif entry.sort_key > record.sort_key:
-                # A later contribution is included, and the worker knew this record's outcome when it sent that one.
-                correction = self.record_outcome(record, record.outcomes.get(term, 0), term)
             else:
                 correction = self.record_outcome(record, 0, term)
             if correction.subtract or correction.add_back:
