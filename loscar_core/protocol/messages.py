@@ -17,7 +17,7 @@ from loscar_core.compression.dtypes import Payload
 from loscar_core.compression.lossless import pack, unpack
 from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchReport
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.blocks import Blocks
+from loscar_core.protocol.blocks import Blocks, count_values, merge_blocks
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.model_layout import Layout
@@ -512,6 +512,10 @@ class CatchUp:
     resumes: bool = False
     num_replayed: int = 0
     stale: Blocks = ()
+
+    def replaces(self, num_values: int) -> bool:
+        """Return whether the catch-up sends all `num_values` parameters and buffers, so that it needs no replica."""
+        return count_values(merge_blocks(self.stale, num_values)) == num_values
 
     @property
     def is_empty(self) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.blocks import BlockReceiver, count_values, merge_blocks
+from loscar_core.protocol.blocks import BlockReceiver, merge_blocks
 from loscar_core.protocol.global_model_replica import (
     Floats,
     GlobalModelReplica,
@@ -61,7 +61,7 @@ class IncomingSnapshot(BlockReceiver):
         self.catch_up = catch_up
         self.position = replica.position
         self.digest = replica.digest
-        self.is_full = size > 0 and count_values(merge_blocks(catch_up.stale, self.values.size)) == self.values.size
+        self.is_full = size > 0 and catch_up.replaces(self.values.size)
         self.changed = slice(0, 0)
         self.previous = None if is_first and self.is_full else allocate(size)
         self._replica = replica

@@ -539,7 +539,7 @@ class WorkerStateMachine:
 
     def _allocate_snapshot(self, catch_up: CatchUp) -> IncomingSnapshot:
         # A first download of everything becomes the replica. Others are copies, for which memory may be too scarce.
-        is_copy = self.run.initialized or count_values(catch_up.stale) < self.replica.vector.size
+        is_copy = self.run.initialized or not catch_up.replaces(self.replica.vector.size + self.replica.buffers.size)
         on_disk = is_copy and self.memory_policy.spills_to_disk and not catch_up.is_empty
         allocate = self.array_pool.allocate_on_disk if on_disk else lambda size: np.empty(size, np.float32)
         return IncomingSnapshot(catch_up, self.replica, allocate, self._make_round, is_first=not self.run.initialized)

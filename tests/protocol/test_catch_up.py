@@ -60,6 +60,26 @@ def test_reconnected_worker_catches_up_while_rounds_continue(
     assert lagging.engine.contribution_log.included > 3
 
 
+@pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.INT4])
+@pytest.mark.parametrize("has_same_weights", [False, True])
+def test_joiner_with_the_initial_weights_gets_only_what_has_changed(
+    wire_dtype: WireDtype, has_same_weights: bool
+) -> None:
+    config = RunConfig(density=0.1, selection=SelectionKind.RANGE, wire_dtype=wire_dtype, local_steps=1, rounds=30)
+    run = Cluster(0, config, limits=ServerLimits(min_workers=1))
+    regular = run.add_worker("regular", seed=1)
+    run.connect(regular)
+    run.run(until=lambda: regular.merged_round >= 2)
+    joiner = run.add_worker("joiner", seed=1 if has_same_weights else 2)
+    run.connect(joiner)
+    run.deliver_up(joiner)
+    assert joiner.stream is not None
+    catch_up = next(m for m in joiner.stream.outbox if isinstance(m, CatchUp))
+    assert (2 * count_values(catch_up.stale) < joiner.engine.replica.vector.size) == has_same_weights
+    run.run()
+    run.check_end()
+
+
 def test_rounds_committed_during_a_transfer_are_applied_to_the_snapshot() -> None:
     config, sizes = RunConfig(density=0.4, local_steps=1), TransferSizes(snapshot_chunk_size=5)
     for commits in range(1, 9):

@@ -92,6 +92,7 @@ class Communicator:
         status: The latest published state of the engine. Any thread may read it.
         array_pool: Provides host memory for the values of rounds, to any thread.
         progress_source: The communicator whose server knows the run's limits. By default, this one.
+        deferred_initialization: What the training thread must pass to `initialize_model` before it trains, or None.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class Communicator:
         self.array_pool = engine.array_pool
         self.memory_policy = engine.memory_policy
         self.progress_source = self
+        self.deferred_initialization: InitializeModel | None = None
         self._engine = engine
         self._flat_model = flat_model
         self._send = send
@@ -375,13 +377,12 @@ class Communicator:
                 return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep)
             case ContributionsResolved():
                 return PreparedUpdate(effect, now, EMPTY_SELECTION)
+            case InitializeModel(vector) if not model.is_thread_safe:
+                self.deferred_initialization = replace(effect, vector=None if vector is None else vector.copy())
+                return effect
             case InitializeModel():
                 # Load the values now, before later rounds change them. The training thread is still waiting in `join`.
-                if effect.vector is not None:
-                    model.load_parameters(effect.vector)
-                elif model.has_float64:
-                    model.round_to_float32()  # All workers must start from identical values.
-                model.load_buffers(effect.buffers)
+                self.initialize_model(effect)
                 return effect
             case InitialModelRequested(request):
                 self._send(self._engine.initial_model_chunks(request, model.read_parameters()))
@@ -390,6 +391,14 @@ class Communicator:
                 return effect
             case _:
                 return None
+
+    def initialize_model(self, values: InitializeModel) -> None:
+        if values.vector is not None:
+            self._flat_model.load_parameters(values.vector)
+        elif self._flat_model.has_float64:
+            self._flat_model.round_to_float32()  # All workers must start from identical values.
+        self._flat_model.load_buffers(values.buffers)
+        self.deferred_initialization = None
 
     def _prepare_round(self, announcement: RoundOpened) -> PendingRound:
         plan = announcement.plan

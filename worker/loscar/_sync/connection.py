@@ -32,6 +32,7 @@ from loscar_core.errors import (
     InterruptedRunError,
     JoinUrlRevokedError,
     LoscarError,
+    MalformedMessageError,
     ModelMismatchError,
     ReplicaDivergedError,
     RoundMismatchError,
@@ -478,7 +479,8 @@ class Connection:
         if encoded is None:
             return False
         for message in await self._call_or_leave(call, decode_server_messages, encoded):
-            await self._read_own_parameters_for(message)
+            with contextlib.suppress(MalformedMessageError):  # The engine reports it.
+                await self._read_own_parameters_for(message)
             effects = await self._call_or_leave(call, self.engine.on_message, message)
             if isinstance(message, Welcome) and not self.connected:  # A recovery sends a second welcome.
                 self._on_accepted()
@@ -489,8 +491,9 @@ class Connection:
     async def _read_own_parameters_for(self, message: ServerMessage) -> None:
         """Copy the model in a thread if the run starts from it, because that can take longer than the lease."""
         replica = self.engine.replica
-        starts_from_model = isinstance(message, SnapshotRequest) or (isinstance(message, CatchUp) and message.is_empty)
-        if starts_from_model and replica.unread is not None:
+        size = replica.vector.size + replica.buffers.size
+        is_partial = isinstance(message, CatchUp) and not message.replaces(size)
+        if replica.unread is not None and (is_partial or isinstance(message, SnapshotRequest)):
             replica.restore_initial_vector(await asyncio.to_thread(replica.unread.read))
 
     def _apply_effects(self, effects: Sequence[WorkerEffect]) -> bool:

@@ -195,6 +195,8 @@ class ServerGroup:
         self.stats.start_training(lambda: communicator.status)
         self._joined_at_start = communicator.status.position.round == 0
         for sync in self.model_syncs:
+            if sync.communicator.deferred_initialization is not None:
+                sync.communicator.initialize_model(sync.communicator.deferred_initialization)
             sync.start_training(overrides)
 
     def start_drain(self, *, leave_when_drained: bool) -> None:
@@ -348,7 +350,7 @@ def make_server_group(
     stats = TrainingStats(time.perf_counter, describe_device(flat_model.storages[0].device))
 
     def create_io_side(
-        shard: Shard, model: FlatModel, parameters: UnreadParameters, buffers: Floats
+        shard: Shard, model: FlatModel, parameters: UnreadParameters | Floats, buffers: Floats
     ) -> tuple[Connection, Communicator]:
         array_pool = ArrayPool(allocate_in_temp_file_or_warn)
         engine = WorkerStateMachine(
@@ -377,7 +379,8 @@ def make_server_group(
         shard = Shard(index, len(servers))
         start, _ = shard.coordinate_range(flat_model.layout.num_parameters)
         model = flat_model.range_view(start, shard.slice_layout(flat_model.layout))
-        parameters = UnreadParameters(model.checksum_parameters(), model.read_parameters)
+        read = model.read_parameters
+        parameters = UnreadParameters(model.checksum_parameters(), read) if model.is_thread_safe else read()
         connection, communicator = call_on_io_thread(
             partial(create_io_side, shard, model, parameters, model.read_buffers())
         )

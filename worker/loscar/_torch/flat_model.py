@@ -455,6 +455,11 @@ class FlatModel:
         """Return the parameters followed by the buffers, as a new float32 array."""
         return np.concatenate([self.read_parameters(), self.read_buffers()])
 
+    @property
+    def is_thread_safe(self) -> bool:
+        """Whether other threads may use the model's devices. PyTorch's backend for Apple's GPUs does not allow that."""
+        return all(storage.device.type != "mps" for storage in self.storages)
+
     def checksum_parameters(self) -> int:
         """Return the CRC-32 of the result of `read_parameters`, without a copy of the model."""
         size, block_size = self.layout.num_parameters, self._sizes.gather_block_size

@@ -279,3 +279,12 @@ def test_large_model_with_short_steps_on_a_cpu_bound_link_is_averaged_every_few_
     assert tuner.wire_dtype.itemsize <= WireDtype.INT2.itemsize
     assert link.length == 32
     assert link.sweep_s < 8.5 * link.step_s
+
+
+def test_split_run_averages_less_often_as_it_advances_and_with_at_most_eight_bits() -> None:
+    link = Link(rate=1e9, config=RunConfig(split_work=True))
+    link.run(15)
+    assert 2.5 < link.sweep_s / link.step_s < 4.5
+    link.run(600)
+    assert 9 < link.sweep_s / link.step_s < 15
+    assert link.tuner.wire_dtype is WireDtype.INT8

@@ -158,9 +158,9 @@ def test_worker_is_sent_the_loss_of_the_others() -> None:
 # --- a lone worker ------------------------------------------------------------------------------------------
 
 
-def start_alone(address: str = "127.0.0.1") -> ScriptedServer:
+def start_alone(address: str = "127.0.0.1", size: int = 1024) -> ScriptedServer:
     config = {"split_work": True, "selection": None, "local_steps": None}
-    server = ScriptedServer(num_parameters=1024, config=config, limits={"min_workers": 1})
+    server = ScriptedServer(num_parameters=size, config=config, limits={"min_workers": 1})
     server.hello(1)
     server.member(1).caller = CallerIdentity(address)
     server.send_initial_model(1)
@@ -187,6 +187,13 @@ def test_local_worker_has_rare_lossless_rounds_until_another_joins() -> None:
     assert open_round(server) == (WireDtype.INT4, 256, 0)
     server.contribute(1)
     assert open_round(server) == open_round(start_alone("192.0.2.1")) == (WireDtype.INT4, 256, 50)
+
+
+def test_first_rounds_of_a_lone_worker_leave_most_weights_unchanged() -> None:
+    server = start_alone(size=1 << 17)
+    for count in 1 << 14, 1 << 14, 1 << 14, 1 << 17:
+        assert open_round(server) == (WireDtype.FLOAT32, count, 5000)
+        server.contribute(1)
 
 
 def test_stop_request_ends_the_pause_of_a_lone_worker() -> None:
