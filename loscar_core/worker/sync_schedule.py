@@ -116,6 +116,7 @@ class SyncSchedule:
         """Record that the local model was copied to send an update for the round that `plan` describes."""
         self.in_flight_round = plan.round
         self.in_final_round = plan.kind.ends_training
+        self._training_ended &= self.in_final_round
         self.steps_since_capture = 0
 
     def on_capture_rejected(self, round_: int) -> None:
@@ -132,7 +133,7 @@ class SyncSchedule:
         if self.in_flight_round is not None and round_ < self.in_flight_round:
             return False
         self.last_overlap_steps = self.steps_since_capture
-        self._training_ended = self.in_final_round
+        self._training_ended |= self.in_final_round  # A catch-up may follow the result of a final round.
         self._clear_in_flight()
         self.steps_since_merge = 0
         self._last_merge_s = now

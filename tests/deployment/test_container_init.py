@@ -21,10 +21,11 @@ def handler(args):
     Dying()
 def parser(_):
     found = argparse.ArgumentParser()
+    found.add_argument("name")
     found.set_defaults(handler=handler, log_level="info", exit_with_parent=False)
     return found
 cli.build_parser = parser
-cli.main([])
+cli.main(["server"])
 """
 
 

@@ -171,6 +171,7 @@ def test_restart_policy_matches_the_exit_codes(name: str) -> None:
     assert not prevented & {cls.exit_code for cls in recoverable}
     # A new exit code must be added to one of the tables above.
     known = FATAL[name] | recoverable | NOT_RAISED[name] | {errors.InterruptedRunError}
+    known |= {errors.IncompleteRunError, errors.LimitMissedError}  # Only `launch` and the load test raise these.
     assert {cls.exit_code for cls in all_errors()} == {cls.exit_code for cls in known}
     assert {int(code) for code in section["SuccessExitStatus"].split()} == REQUESTED_EXIT_CODES
     assert section["KillSignal"] == "SIGTERM"

@@ -76,6 +76,7 @@ def test_joiner_with_the_initial_weights_gets_only_what_has_changed(
     assert joiner.stream is not None
     catch_up = next(m for m in joiner.stream.outbox if isinstance(m, CatchUp))
     assert (2 * count_values(catch_up.stale) < joiner.engine.replica.vector.size) == has_same_weights
+    assert not catch_up.num_replayed
     run.run()
     run.check_end()
 
@@ -113,8 +114,8 @@ def test_joining_worker_gets_no_aggregates_for_coordinates_not_yet_transferred()
         num_parameters=1 << 12, config=config, sizes=TransferSizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)
     ).start(1)
     server.contribute(1)
-    server.hello(2)
-    server.hello(3)
+    server.hello(2, vector_checksum=1)
+    server.hello(3, vector_checksum=1)
     while server.member(2).replication.transfer is not None:
         server.contribute(1)
         for peer in (1, 2, 3):
@@ -181,7 +182,7 @@ def test_aggregate_for_transferred_coordinates_must_have_values() -> None:
     config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, TransferSizes(snapshot_chunk_size=5)
     server = ScriptedServer(config=config, sizes=sizes).start(1)
     server.contribute(1)
-    engine = WorkerStateMachine("b", incarnation("b"), server.layout, server.vector.copy(), server.buffers, sizes=sizes)
+    engine = WorkerStateMachine("b", incarnation("b"), server.layout, server.vector + 1, server.buffers, sizes=sizes)
     server.send(2, engine.make_hello())
     server.contribute(1)
     *before, aggregate, commit, _ = server.sent[2]  # The last message is the roster.
@@ -367,6 +368,7 @@ def test_interrupted_snapshot_transfer_keeps_its_blocks(
         buffer_size=buffer_size,
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
         sizes=TransferSizes(snapshot_chunk_size=50, max_snapshot_growth=1),
+        identical=False,
     )
     regular, joiner = run.workers
     run.connect(regular)

@@ -42,7 +42,7 @@ def test_worker_that_reports_before_the_lead_gets_no_work_until_its_settings_are
 
 def count_stragglers(*links: str) -> int:
     specs, config = tuple(map(LinkSpec.parse, links)), RunConfig(split_work=True, duration_s=200)
-    plan = SimulationPlan(ProxyTask(), config, len(links), specs, (0.7,) * len(links), payload_scale=4e6 / PROXY_SIZE)
+    plan = SimulationPlan(ProxyTask(), config, len(links), specs, (2.0,) * len(links), payload_scale=4e6 / PROXY_SIZE)
     merges: list[SimulatedMerge] = []
     Simulation(plan, on_merge=merges.append).run()
     return len({merge.worker for merge in merges if merge.record.kind == "async"})

@@ -114,7 +114,7 @@ def run(args: Namespace) -> int:
         raise
     finally:
         has_model = _has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir)
-        if may_discard and not has_model and not any(run_dir.glob("logs/worker-*")):
+        if may_discard and not has_model and not any(log.stat().st_size for log in run_dir.glob("logs/worker-*")):
             history.discard(selected.name)
 
 
@@ -201,7 +201,12 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     workers = ScriptWorkers(script)
     seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
     with workers.started(seed):  # The script imports PyTorch while the server starts.
-        addresses = await server.start()
+        starting = asyncio.create_task(server.start())
+        while not starting.done():
+            if workers.stop_signal:
+                return 128 + workers.stop_signal  # The server exits with this process.
+            await asyncio.wait([starting], timeout=POLL_INTERVAL_S)
+        addresses = starting.result()
         supervision = asyncio.create_task(server.supervise(), name="server")
         supervision.add_done_callback(lambda _: workers.stop(signal.SIGTERM))
         try:

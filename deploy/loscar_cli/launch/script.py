@@ -123,7 +123,7 @@ class ScriptWorkers:
         names: Iterator[str] = chain([base], (f"{base}-{number}" for number in count(2)))
         if monitor is not None and not self._options.name:
             names = filter(monitor.try_claim_name, names)
-        with ExitStack() as stack, self._server_locks, ShutdownSignalHandler(lambda number, _: self.stop(number)):
+        with self._server_locks, ExitStack() as stack, ShutdownSignalHandler(lambda number, _: self.stop(number)):
             for environment, name in zip(self._environments, names, strict=False):
                 self._workers.append(self._start(name, environment, seed and seed % 2**32, stack))
             yield

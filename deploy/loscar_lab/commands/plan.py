@@ -51,7 +51,7 @@ def estimate_run(args: Namespace) -> dict[str, Any]:
     )
     step_s = options.parse_seconds("--step-time", args.step_time, positive=True) / (workers if config.split_work else 1)
     speed = WorkerSpeedEstimator()
-    speed.on_report(WorkerReport(rtt_s=link.rtt_s + server.rtt_s))
+    speed.on_report(WorkerReport(steps=10**6, rtt_s=link.rtt_s + server.rtt_s))  # Estimate a long run.
     speed.step_s = step_s
     tuner = AutoTuner(config, size, TransferSizes())
 

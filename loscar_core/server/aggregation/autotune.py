@@ -71,8 +71,8 @@ Such a run has a fixed number of steps, so all CPU time for averaging delays its
 its server usually shares a machine with a worker.
 """
 
-SWEEP_FRACTION_OF_STEPS, MAX_GROWN_SWEEP_STEPS = 1 / 32, 11.6
-"""That duration grows with the steps so far, because the model changes fastest at the beginning of its training."""
+SWEEP_FRACTION_OF_STEPS, MAX_GROWN_SWEEP_STEPS, MAX_GROWN_SWEEP_S = 1 / 32, 11.6, 8.0
+"""That duration grows as the model changes more slowly, but an interrupted worker must have time for a whole sweep."""
 
 MIN_SWEEP_STEPS_LARGE_MODEL = 1 / MAX_COPY_FRACTION_PER_STEP + 0.618
 """Minimum duration of a sweep in steps, if workers copy only a fraction of the model between two steps.
@@ -312,10 +312,10 @@ class AutoTuner:
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
         is_prefetch_limited = self._policy.works_in_ranges and self._tunes_density
         min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
-        if self._splits_work:
-            grown_steps = SWEEP_FRACTION_OF_STEPS * max((speed.steps for speed in speeds), default=0)
-            min_steps = max(min_steps, MIN_SWEEP_STEPS_SPLIT_WORK, min(grown_steps, MAX_GROWN_SWEEP_STEPS))
         min_sweep_s = min_steps * (step_s or 0.0)
+        if self._splits_work and step_s:
+            grown = min(SWEEP_FRACTION_OF_STEPS * max(speed.steps for speed in speeds), MAX_GROWN_SWEEP_STEPS)
+            min_sweep_s = max(min_sweep_s, MIN_SWEEP_STEPS_SPLIT_WORK * step_s, min(grown * step_s, MAX_GROWN_SWEEP_S))
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:

@@ -262,7 +262,10 @@ class ServerState:
         record = aggregator.weighting.work.records.get(member.name)
         if record is None or record.incarnation != member.incarnation:
             return worker.num_trained
-        return round(member.stats.count_micro_batches(max(0, member.stats.report.steps - record.total_steps)))
+        # The coordinates that its latest contributions did not cover also lack earlier steps.
+        uncovered = max(0.0, 1 - max(record.sweeps_since_step, 1 / aggregator.tuner.sweep_length))
+        steps = max(0, member.stats.report.steps - record.total_steps) + int(record.update_steps * uncovered**2 / 2)
+        return round(member.stats.count_micro_batches(steps))
 
     def future_deadlines(self, *times: float) -> list[float]:
         """Return the given times that are finite and have not passed yet."""

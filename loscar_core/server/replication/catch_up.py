@@ -133,8 +133,8 @@ class CatchUpSender:
         elif abandoned:
             changed = [*self._changed_parameters(abandoned), Block(state.vector.size, self._num_values)]
             stale, num_replayed = self._plan(state, None, base_round, changed)
-        else:
-            stale, num_replayed = self._plan(state, log, base_round, ())
+        else:  # Replay is optional for workers, so joining must not need it.
+            stale, num_replayed = self._plan(state, log if base_round else None, base_round, ())
 
         num_recent = NUM_RECENT_ROUNDS
         lost_round = self._aggregator.residual_lost_round

@@ -50,7 +50,7 @@ ROUND_RATE_MARGIN = 2.0
 LONE_WORKER_PAUSE_S = 5.0
 """Time between the rounds of a lone worker, which only keep the checkpoints and downloads current."""
 
-NUM_SMALL_LONE_ROUNDS = 3
+NUM_SMALL_LONE_ROUNDS, MAX_SMALL_LONE_STEPS = 3, 32
 """The first rounds leave most weights alone, so that a machine which starts a little later need not download them."""
 
 DRAINING_SWEEPS = 4.0
@@ -155,7 +155,7 @@ class SyncAggregator(Aggregator):
         config, size = self.config, self.replica.vector.size
         if self.pace is Pace.LONE_WORKER:
             count = self.memory_policy.final_round_count
-            if self.replica.position.round < NUM_SMALL_LONE_ROUNDS:
+            if self.replica.position.round < NUM_SMALL_LONE_ROUNDS and self.replica.steps < MAX_SMALL_LONE_STEPS:
                 count = min(count, self.limits.sizes.min_bucket_size)
             config = replace(config, density=count / size, wire_dtype=WireDtype.FLOAT32)
         if self.pace is not Pace.TUNED:

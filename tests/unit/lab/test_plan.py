@@ -47,7 +47,7 @@ def test_explicit_settings_are_kept() -> None:
 def test_split_run_on_a_fast_link_uses_eight_bits_every_few_steps() -> None:
     estimate = plan("--params 1M --step-time 8s --link lan")
     assert estimate["wire_dtype"] == "int8"
-    assert 2.5 < estimate["steps_per_coordinate"] < 4.5
+    assert 6 < estimate["steps_per_coordinate"] < 10
 
 
 WRONG = [

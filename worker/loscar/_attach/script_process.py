@@ -52,6 +52,8 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
     log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
     joined_marker = Path(settings.pop("joined"))
     wait_until_unlocked(joined_marker.with_name(SERVER_LOCK_FILE))
+    if not joined_marker.parent.exists():  # The start has failed, and the signal reached only a wrapper script.
+        raise SystemExit(1)
     serve_metrics = None
     if address := settings.pop("metrics", None):
         from loscar.metrics import WorkerMetrics
