@@ -18,8 +18,8 @@ MAX_FINAL_ROUNDS = 32
 MIN_SWEEP_LENGTH = 4
 """Minimum number of rounds in an auto-tuned sweep. A coordinate is then in flight for at most a quarter of the time."""
 
-MIN_SWEEP_LENGTH_LARGE_MODEL, MIN_SWEEP_LENGTH_VERY_LARGE_MODEL = 8, 32
-"""That minimum for large models, of which a worker copies only a fraction between two steps."""
+MIN_SWEEP_LENGTH_LARGE_MODEL = 8
+"""That minimum for a large model, of which a worker copies only a fraction between two steps."""
 
 PREFERRED_SWEEP_LENGTH_LARGE_MODEL, PREFERRED_SWEEP_LENGTH_VERY_LARGE_MODEL = 32, 128
 """Sweep lengths that these models aim for if time allows, because each process holds a few rounds in memory."""
@@ -60,19 +60,17 @@ class MemoryPolicy:
         large = num_parameters > limits.large_model_size
         very_large = num_parameters >= limits.very_large_model_size
         final_round_count = max(limits.large_model_size, ceil_div(num_parameters, MAX_FINAL_ROUNDS))
-        min_length = preferred_length = MIN_SWEEP_LENGTH
-        if very_large:
-            min_length, preferred_length = MIN_SWEEP_LENGTH_VERY_LARGE_MODEL, PREFERRED_SWEEP_LENGTH_VERY_LARGE_MODEL
-        elif large:  # Smaller rounds would cost more CPU time than their memory is worth.
-            min_length = MIN_SWEEP_LENGTH_LARGE_MODEL
-            preferred_length = min(PREFERRED_SWEEP_LENGTH_LARGE_MODEL, 4 * num_parameters // limits.large_model_size)
+        # Smaller rounds would cost more CPU time than their memory is worth.
+        preferred_length = min(
+            PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MIN_SWEEP_LENGTH * num_parameters // final_round_count
+        )
         return MemoryPolicy(
             works_in_ranges=large,
             residual_on_disk=large,
             spills_to_disk=very_large,
             compiles_codecs=num_parameters >= limits.compiled_codec_model_size,
-            min_sweep_length=min_length,
-            preferred_sweep_length=preferred_length,
+            min_sweep_length=MIN_SWEEP_LENGTH_LARGE_MODEL if large else MIN_SWEEP_LENGTH,
+            preferred_sweep_length=PREFERRED_SWEEP_LENGTH_VERY_LARGE_MODEL if very_large else preferred_length,
             final_round_count=min(num_parameters, final_round_count),
             max_stragglers_in_memory=limits.straggler_memory_size // max(1, num_parameters),
         )

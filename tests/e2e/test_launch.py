@@ -348,3 +348,28 @@ def test_extra_buffers_reach_the_script_and_the_printed_join_command(desktop: Ma
     assert " --extra-buffers queue,scale -- " in join_line(launch)
     assert launch.wait(WAIT_S) == ConfigError.exit_code
     assert "the model has no buffer 'queue' to average" in launch.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_script_starts_beside_the_server_and_waits_for_it(desktop: Machine, is_interrupted: bool) -> None:
+    """The server's start hangs in this test. Signals reach only the shell around the script."""
+    hold, started = desktop.directory / "hold", desktop.directory / "started"
+    hold.touch()
+    (desktop.directory / "sitecustomize.py").write_text(
+        "import os, sys, time\nwhile 'server' in sys.orig_argv and os.path.exists('hold'):\n    time.sleep(0.01)\n"
+    )
+    script = desktop.directory / "train.py"
+    (desktop.directory / "first.py").write_text(f"open('started', 'w').close()\nexec(open({str(script)!r}).read())\n")
+    command = "sh", "-c", f"{shlex.quote(sys.executable)} first.py 20; exit $?"
+    launch = desktop.launch(command=command, PYTHONPATH=str(desktop.directory))
+    wait_until(started.exists, "the start of the script", WAIT_S)
+    children = descendants(launch.popen.pid)
+    if is_interrupted:
+        launch.popen.send_signal(signal.SIGTERM)
+        assert launch.popen.wait(WAIT_S) == 128 + signal.SIGTERM
+    hold.unlink()
+    wait_until(lambda: not any(map(alive, children)), "the end of the script and the server", WAIT_S)
+    assert (desktop.directory / "progress").exists() != is_interrupted
+    assert (launch.wait(WAIT_S) == 0) != is_interrupted, launch.err
+    assert "Traceback" not in launch.err

@@ -104,7 +104,6 @@ class ScriptWorkers:
         self._model_path = resolve_model_path(options.model_path)
         self._environments = plan_worker_environments(options.command, options.num_workers)
         self._workers: list[_Worker] = []
-        self._server_locks = ExitStack()
 
     @contextmanager
     def started(self, seed: int | None, monitor: RunMonitor | None = None) -> Iterator[None]:
@@ -123,7 +122,7 @@ class ScriptWorkers:
         names: Iterator[str] = chain([base], (f"{base}-{number}" for number in count(2)))
         if monitor is not None and not self._options.name:
             names = filter(monitor.try_claim_name, names)
-        with self._server_locks, ExitStack() as stack, ShutdownSignalHandler(lambda number, _: self.stop(number)):
+        with ExitStack() as stack, ShutdownSignalHandler(lambda number, _: self.stop(number)):
             for environment, name in zip(self._environments, names, strict=False):
                 self._workers.append(self._start(name, environment, seed and seed % 2**32, stack))
             yield
@@ -136,9 +135,9 @@ class ScriptWorkers:
             ResourceError: If the final model could not be saved.
         """
         monitor.own_names = [worker.name for worker in self._workers]
-        for name in monitor.own_names:
-            monitor.try_claim_name(name)
-        self._server_locks.close()
+        for worker in self._workers:
+            monitor.try_claim_name(worker.name)
+            (worker.report_dir / script_report.SERVER_READY_FILE).touch()
         first = self._workers[0]
         with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
             status = await self._wait()
@@ -159,12 +158,8 @@ class ScriptWorkers:
         report_dir = Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True))
         )
-        for file, owner in (
-            (script_report.PARENT_LOCK_FILE, stack),
-            (script_report.SERVER_LOCK_FILE, self._server_locks),
-        ):
-            with suppress(OSError):
-                lock_exclusively(owner.enter_context((report_dir / file).open("wb")).fileno())
+        with suppress(OSError):
+            lock_exclusively(stack.enter_context((report_dir / script_report.PARENT_LOCK_FILE).open("wb")).fileno())
         is_first = not self._workers
         settings = {
             "exit_on_finish": options.exit_on_finish,

@@ -350,6 +350,9 @@ class AutoTuner:
             # Smaller rounds save memory. Use them if the sweep has time to spare, or if their round trips cost little.
             spare = (min_sweep_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S) / HYSTERESIS_FACTOR
             cheap = model_s / max(rtt_s / MAX_LATENCY_FRACTION, MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR)
+            if self._policy.spills_to_disk:  # Memory is so scarce that it is worth a sweep of `MAX_SWEEP_STEPS`.
+                longest_s = min_sweep_s * MAX_SWEEP_STEPS / MIN_SWEEP_STEPS_LARGE_MODEL
+                cheap = max(cheap, (longest_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S))
             affordable = max(spare, min(cheap, PREFERRED_SWEEP_LENGTH_LARGE_MODEL))
             length = max(length, min(self._policy.preferred_sweep_length, affordable))
         length = min(MAX_SWEEP_LENGTH, max(self._policy.min_sweep_length, length))

@@ -68,20 +68,15 @@ def _is_in_foreground() -> bool:
     return False
 
 
-def wait_until_unlocked(path: Path) -> bool:
-    """Wait until no other process holds a lock on `path`. Return False at once on Windows, or without locks."""
-    if sys.platform != "win32":
-        import fcntl
+def terminate_when_unlocked(path: Path) -> None:
+    """Terminate this process as soon as no other holds a lock on `path`. Does nothing on Windows or without locks."""
+    if sys.platform == "win32":
+        return
+    import fcntl
 
+    def wait() -> None:
         with suppress(OSError), path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH)
-            return True
-    return False
-
-
-def terminate_when_unlocked(path: Path) -> None:
-    def wait() -> None:
-        if wait_until_unlocked(path):
             terminate_self(ORPHAN_EXIT_TIMEOUT_S)
 
     threading.Thread(target=wait, name="loscar-parent", daemon=True).start()

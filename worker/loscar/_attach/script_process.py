@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -20,16 +21,17 @@ from typing import Any
 from loscar._attach.attach import AttachContext
 from loscar._attach.exit_status import ExitWatcher
 from loscar._attach.final_model import FinalModelWriter
-from loscar._attach.script_report import ATTACH_ENV_VAR, INTERRUPT_RECEIPT_FILE, PARENT_LOCK_FILE, SERVER_LOCK_FILE
+from loscar._attach.script_report import ATTACH_ENV_VAR, INTERRUPT_RECEIPT_FILE, PARENT_LOCK_FILE, SERVER_READY_FILE
 from loscar._sync.log_handler import TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_proto.rpc.address import format_address
-from loscar_proto.system.processes import terminate_when_unlocked, wait_until_unlocked
+from loscar_proto.system.processes import terminate_when_unlocked
 
 log = logging.getLogger("loscar.worker")
 
+MAX_SERVER_START_S = 1800.0
 SIGNAL_RETRY_S = 0.01
 
 
@@ -51,9 +53,11 @@ def attach_process() -> Callable[[int, FrameType | None], bool]:
     # The parent process prints the server's warnings, from the run's status.
     log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
     joined_marker = Path(settings.pop("joined"))
-    wait_until_unlocked(joined_marker.with_name(SERVER_LOCK_FILE))
-    if not joined_marker.parent.exists():  # The start has failed, and the signal reached only a wrapper script.
-        raise SystemExit(1)
+    deadline_s = time.monotonic() + MAX_SERVER_START_S
+    while not joined_marker.with_name(SERVER_READY_FILE).exists():
+        if not joined_marker.parent.exists() or time.monotonic() > deadline_s:
+            raise SystemExit("loscar: the process that started this script has no server")
+        time.sleep(0.01)
     serve_metrics = None
     if address := settings.pop("metrics", None):
         from loscar.metrics import WorkerMetrics

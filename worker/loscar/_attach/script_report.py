@@ -16,8 +16,8 @@ ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
 """Names the directory in which workers keep their optimizers' states. The default is `.loscar`."""
 
-PARENT_LOCK_FILE, SERVER_LOCK_FILE = "parent.lock", "server.lock"
-"""Files that the process which has started the command keeps locked while it lives, and until the server answers."""
+PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
+"""The process that has started the command locks one while it lives, and creates the other once the server answers."""
 
 INTERRUPT_RECEIPT_FILE = "interrupted"
 """A file with which the command tells that process that it has received SIGINT."""

@@ -121,8 +121,15 @@ def test_run_that_splits_work_averages_less_often_on_a_fast_link() -> None:
     assert 2.5 < link.sweep_s / link.step_s < 4.5
 
 
+def test_very_large_model_gets_small_rounds_while_its_sweep_stays_short() -> None:
+    link = Link(dimension=124_000_000, rate=25e6, step_s=0.3)
+    link.run(120)
+    assert link.length >= 32
+    assert link.sweep_s < 20 * link.step_s
+
+
 def test_large_model_gets_rounds_so_large_that_round_trips_leave_the_link_mostly_busy() -> None:
-    link = Link(dimension=124_000_000, rate=12.5e6)
+    link = Link(dimension=124_000_000, rate=12.5e6, step_s=0.12)
     tuner = link.run(120)
     assert (link.length, tuner.wire_dtype) == (8, WireDtype.INT2)
     assert link.sweep_s < 1.2 * payload_size(WireDtype.INT2, link.dimension) / link.rate

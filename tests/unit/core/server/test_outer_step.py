@@ -128,6 +128,11 @@ def test_rows_of_matrices_convolutions_and_stacked_experts(shape: tuple[int, ...
     assert MatrixIndex(layout).within(0, layout.num_parameters) == expected
 
 
+def test_matrix_of_a_vocabulary_is_not_whitened() -> None:
+    layout = layout_of((50_304, 128), (512, 128))
+    assert [matrix.start for matrix in MatrixIndex(layout).within(0, layout.num_parameters)] == [50_304 * 128]
+
+
 def test_shards_that_cut_a_row_each_step_their_own_rows() -> None:
     layout, update = layout_of((100,), (96, 256)), typical_update(96)
     vector = np.concatenate([np.ones(100, np.float32), update.ravel()])
