@@ -124,10 +124,7 @@ BENCHMARKS := fuzz $(filter-out _%,$(basename $(notdir $(wildcard benchmarks/*/*
 BENCH_SCRIPT = $(wildcard benchmarks/*/$(NAME).py)
 bench.fuzz = $(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json
 bench.schedules = PYTHONPATH=tests/harness:tests/protocol $(BIN)/python $(BENCH_SCRIPT)
-bench.nat_tunnel = PYTHONPATH=tests/harness $(BIN)/python $(BENCH_SCRIPT)
-bench.skip_cost = $(PROGRAMS)/bin/python $(BENCH_SCRIPT)
 bench-needs.fuzz := $(VENV)/fuzz.stamp
-bench-needs.skip_cost := $(PROGRAMS)/stamp
 # An invalid name installs nothing.
 BENCH_NEEDS = $(or $(bench-needs.$(NAME)),$(if $(filter $(BENCHMARKS),$(NAME)),$(VENV)/dev.stamp))
 

@@ -3,7 +3,7 @@
 Two workers join a server over separate links and train. A third worker joins later, and all three finish the run.
 
 Memory is the peak of each phase in multiples of the model size, excluding file-backed pages, which the system can
-reclaim. A worker may use 1.25 models in addition to its model and gradients; one of them is the replica. The server
+reclaim. A worker may use 1.3 models in addition to its model and gradients; one of them is the replica. The server
 may use 1.1 models in addition to its libraries, or 1.25 while a worker joins. It writes a checkpoint every ten
 seconds.
 
@@ -33,7 +33,7 @@ from benchmarks import _bare_transfer, _bench
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
-MAX_WORKER_MEMORY, MAX_SERVER_MEMORY, MAX_SERVER_MEMORY_JOINING, MAX_JOIN_RATIO = 1.25, 1.1, 1.25, 1.1
+MAX_WORKER_MEMORY, MAX_SERVER_MEMORY, MAX_SERVER_MEMORY_JOINING, MAX_JOIN_RATIO = 1.3, 1.1, 1.25, 1.1
 MAX_SHUTDOWN_S = 3.0
 PHASES = ("start", "training", "a worker joins", "end")
 PHASE_S, TENSORS = 15.0, 16

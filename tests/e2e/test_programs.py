@@ -14,8 +14,7 @@ from statistics import mean
 
 import pytest
 from processes import Process, Processes
-
-from benchmarks.speedup._programs import (
+from programs import (
     ACCUMULATION,
     PROGRAMS,
     STEPS,

@@ -1,6 +1,6 @@
 """Short training scripts for libraries that have no command of their own. They know nothing about LOSCAR.
 
-Usage: _program_scripts.py LIBRARY INPUTS STEPS ACCUMULATION BATCH_SIZE
+Usage: program_scripts.py LIBRARY INPUTS STEPS ACCUMULATION BATCH_SIZE
 """
 
 from __future__ import annotations

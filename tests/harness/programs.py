@@ -1,4 +1,4 @@
-"""Third-party training programs and their inputs, for `skip_cost.py` and tests/e2e/test_programs.py."""
+"""Third-party training programs and their inputs, for tests/e2e/test_programs.py."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Program:
         ]
 
 
-SCRIPT = Path(__file__).with_name("_program_scripts.py")
+SCRIPT = Path(__file__).with_name("program_scripts.py")
 SCRIPT_OPTIONS = f"{{inputs}} {STEPS} {ACCUMULATION} {BATCH_SIZE}"
 TRAINER_OPTIONS = f"""--output_dir out --use_cpu true --bf16 false --fp16 false --report_to none --logging_steps 1
     --per_device_train_batch_size {BATCH_SIZE} --gradient_accumulation_steps {ACCUMULATION} --learning_rate 3e-3
