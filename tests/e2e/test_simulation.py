@@ -162,9 +162,9 @@ def test_rounds_take_the_cpu_time_of_their_values(costs: CpuCosts, total_ns: flo
     """The three workers compute in parallel, and the server handles their contributions one after the other."""
     plan = _plan(overlap_steps=0, final_round=FinalRound.NONE, rounds=4)
     plan = replace(plan, step_s=(0.01,) * 3, payload_scale=payload_scale, cpu_costs=costs)
-    result = Simulation(plan).run()
-    assert result.tuner is not None
-    cpu_s = 1e-9 * total_ns * payload_scale * result.tuner.count
+    simulation = Simulation(plan)
+    result = simulation.run()
+    cpu_s = 1e-9 * total_ns * payload_scale * simulation._server.handler.aggregator.tuner.count
     # The run ends at the last commit, before the workers merge it.
     last_merge_s = cpu_s / 2 if costs.worker_ns else 0
     assert result.status.elapsed_s == pytest.approx(4 * (3 * 0.01 + cpu_s) - last_merge_s, rel=0.01)

@@ -17,8 +17,9 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import indexer_size
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_lab.simulator.cpu import CpuCosts, Processor
+from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.events import EventQueue
+from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
 from loscar_proto.rpc.outbox import LARGE_MESSAGE_BYTES
@@ -33,7 +34,7 @@ class SimulatedNetwork:
     """Replaces the gRPC streams and the server's timer with events under a virtual clock.
 
     Args:
-        payload_scale: Factor by which the size of a message's values and their CPU time are multiplied.
+        plan: Supplies the CPU costs and the payload scale.
         on_effects: Called with the actions that the server requested, after their messages have been sent.
         on_delivery: Called with a worker after it has received a message.
         on_error: Called with a worker and the error with which the server closes its stream.
@@ -43,18 +44,17 @@ class SimulatedNetwork:
         self,
         events: EventQueue,
         server: ServerStateMachine,
-        payload_scale: float,
-        cpu_costs: CpuCosts,
+        plan: SimulationPlan,
         on_effects: Callable[[Sequence[fx.ServerEffect]], None],
         on_delivery: Callable[[SimulatedWorker], None],
         on_error: Callable[[SimulatedWorker, LoscarError], None],
     ) -> None:
         self._events = events
         self._server = server
-        self._payload_scale = payload_scale
-        self._worker_s_per_value = 1e-9 * cpu_costs.worker_ns * payload_scale
-        self._server_s_per_value = 1e-9 * cpu_costs.server_ns_per_contribution * payload_scale
-        self._outer_step_s_per_value = 1e-9 * cpu_costs.outer_step_ns * payload_scale
+        self._payload_scale = plan.payload_scale
+        self._worker_s_per_value = 1e-9 * plan.cpu_costs.worker_ns * plan.payload_scale
+        self._server_s_per_value = 1e-9 * plan.cpu_costs.server_ns_per_contribution * plan.payload_scale
+        self._outer_step_s_per_value = 1e-9 * plan.cpu_costs.outer_step_ns * plan.payload_scale
         self._server_processor = Processor(events)
         self._on_effects = on_effects
         self._on_delivery = on_delivery

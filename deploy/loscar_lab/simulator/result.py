@@ -13,7 +13,6 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.status import RunStatus
 from loscar_lab.netem.link_spec import LinkSpec
@@ -146,7 +145,6 @@ class SimulationResult:
         seconds_to_target: Run time until the target loss was reached. None if it was not reached.
         deaths: Number of workers that churn killed.
         global_model: The final global model. None if training never started.
-        tuner: The auto-tuner, which holds the settings of the last training round.
         local_models: With `keep_models`, each worker's parameters and buffers after its last training round.
         distances: (round, distance from the mean) for every merge, for methods that keep the workers apart.
     """
@@ -160,7 +158,6 @@ class SimulationResult:
     seconds_to_target: float | None = None
     deaths: int = 0
     global_model: GlobalModel | None = None
-    tuner: AutoTuner | None = None
     local_models: dict[int, Floats] = field(default_factory=dict)
     distances: list[tuple[int, float]] = field(default_factory=list)
 

@@ -77,13 +77,7 @@ class Simulation:
         self._events = EventQueue()
         self._server = ServerStateMachine(plan.config, plan.server_limits, RUN_ID, 0.0)
         self._network = SimulatedNetwork(
-            self._events,
-            self._server,
-            plan.payload_scale,
-            plan.cpu_costs,
-            self._on_server_effects,
-            self._on_delivery,
-            self._on_error,
+            self._events, self._server, plan, self._on_server_effects, self._on_delivery, self._on_error
         )
         self._evaluator = Evaluator(plan.task, plan.config.seed)
         self._partitions = split_indices(plan.task.labels(), plan.partition, plan.workers, plan.config.seed)
@@ -324,7 +318,6 @@ class Simulation:
             result.wire_down.append(worker.downlink.bytes_sent)
         if replica is not None and self._server.handler.aggregator is not None:
             assert self._server.layout is not None
-            result.tuner = self._server.handler.aggregator.tuner
             result.global_model = GlobalModel(self._server.layout, replica.vector, replica.buffers)
         return result
 

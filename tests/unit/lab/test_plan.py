@@ -27,9 +27,9 @@ def plan(options: str) -> dict[str, Any]:
 def test_simulated_run_has_the_planned_settings_and_traffic(link: str) -> None:
     expected = plan(f"--params {PROXY_SIZE} --workers 2 --step-time 0.5 --no-split-work --link {link}")
     links = (LinkSpec.parse(link),) * 2
-    result = Simulation(SimulationPlan(ProxyTask(), RunConfig(duration_s=120), 2, links, (0.5, 0.5))).run()
-    assert result.tuner is not None
-    assert result.tuner.wire_dtype.value == expected["wire_dtype"]
+    simulation = Simulation(SimulationPlan(ProxyTask(), RunConfig(duration_s=120), 2, links, (0.5, 0.5)))
+    result = simulation.run()
+    assert simulation._server.handler.aggregator.tuner.wire_dtype.value == expected["wire_dtype"]
     assert result.workers[1]["bytes_down"] / 120 == pytest.approx(expected["worker_bytes_per_day"] / 86_400, rel=0.3)
 
 
