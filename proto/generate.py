@@ -20,13 +20,12 @@ def main(directory: str) -> int:
     out = Path(directory)
     out.mkdir(parents=True, exist_ok=True)
     # protoc mirrors the source path; flatten it, so that the stubs can be imported without changing sys.path.
-    root = PROTO_DIR / "loscar" / "v1"
     status: int = protoc.main(
         ["protoc", f"-I{PROTO_DIR}", f"--python_out={out}", f"--pyi_out={out}", str(PROTO_DIR / SOURCE)]
     )
     if status:
         return status
-    for stub in (out / root.relative_to(PROTO_DIR)).glob("parameter_server_pb2*"):
+    for stub in (out / SOURCE).parent.glob("parameter_server_pb2*"):
         stub.replace(out / stub.name)
     for empty_dir in (out / "loscar" / "v1", out / "loscar"):
         empty_dir.rmdir()

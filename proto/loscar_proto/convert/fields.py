@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from enum import IntEnum
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from loscar_core.compression.codecs import Payload
 from loscar_core.compression.dtypes import WireDtype
@@ -49,11 +48,6 @@ def selection_from_pb(number: int) -> SelectionKind:
     if number not in _SELECTIONS_BY_CODE:
         raise MalformedMessageError(f"unknown selection {number}")
     return _SELECTIONS_BY_CODE[number]
-
-
-def enum_to_pb(member: IntEnum) -> Any:
-    """Return an enum member's number, typed so that it can be assigned to a protobuf enum field."""
-    return int(member)
 
 
 def sanitize_text(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
@@ -123,7 +117,7 @@ def term_history_from_pb(term_starts: Sequence[pb.TermStart]) -> TermHistory:
 def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
     return pb.Plan(
         round=plan.round if include_round else 0,
-        kind=enum_to_pb(plan.kind),
+        kind=cast(Any, plan.kind.value),
         selection=plan.selection.code,
         count=plan.count,
         wire_dtype=plan.wire_dtype.value,
@@ -186,11 +180,6 @@ def inclusion_from_pb(message: pb.InclusionTable) -> dict[bytes, InclusionEntry]
     return table
 
 
-def config_to_pb(config: RunConfig) -> pb.RunConfig:
-    message: pb.RunConfig = CONVERTER.to_pb(config)
-    return message
-
-
 def config_from_pb(message: pb.RunConfig) -> RunConfig:
     try:
         return CONVERTER.from_pb(RunConfig, message)
@@ -220,16 +209,10 @@ def _check_elapsed(seconds: float) -> float:
     return seconds if seconds == -1.0 else check_duration(seconds, "run time")
 
 
-def _bounded_list_reader(
-    max_items: int, read: Callable[[Any], V], description: str
-) -> Callable[[Sequence[Any]], tuple[V, ...]]:
-    """Return a function that converts a repeated field with `read`, and rejects more than `max_items` items."""
-
-    def read_all(items: Sequence[Any]) -> tuple[V, ...]:
-        check_at_most(len(items), f"number of {description}", max_items)
-        return tuple(map(read, items))
-
-    return read_all
+def _read_list(max_items: int, read: Callable[[Any], V], description: str, items: Sequence[Any]) -> tuple[V, ...]:
+    """Convert a repeated field with `read`, and reject more than `max_items` items."""
+    check_at_most(len(items), f"number of {description}", max_items)
+    return tuple(map(read, items))
 
 
 MIN_WORK_AMOUNT = 1e-6
@@ -241,7 +224,7 @@ CONVERTER: DataclassConverter = DataclassConverter(
         Payload: (bytes, bytes),
         TermHistory: (term_history_to_pb, term_history_from_pb),
         RoundPlan: (plan_to_pb, plan_from_pb),
-        RunConfig: (config_to_pb, config_from_pb),
+        RunConfig: (lambda config: CONVERTER.to_pb(config), config_from_pb),
         tuple[Range, ...]: (ranges_to_pb, ranges_from_pb),
         SelectionKind: (lambda kind: kind.code, selection_from_pb),
         dict[bytes, InclusionEntry]: (lambda table: inclusion_to_pb(table) if table else None, inclusion_from_pb),
@@ -265,9 +248,9 @@ CONVERTER: DataclassConverter = DataclassConverter(
         "pause_ms": sync_interval_from_pb,
         (m.Welcome, "elapsed_s"): _check_elapsed,
         (m.OpenRound, "elapsed_s"): _check_elapsed,
-        "stale": _bounded_list_reader(MAX_STALE_BLOCKS, lambda block: Block(block.start, block.stop), "stale blocks"),
-        "recent_rounds": _bounded_list_reader(
-            MAX_RECENT_ROUNDS, lambda entry: CONVERTER.from_pb(HistoryEntry, entry), "committed rounds"
+        "stale": partial(_read_list, MAX_STALE_BLOCKS, lambda block: Block(block.start, block.stop), "stale blocks"),
+        "recent_rounds": partial(
+            _read_list, MAX_RECENT_ROUNDS, lambda entry: CONVERTER.from_pb(HistoryEntry, entry), "committed rounds"
         ),
     },
     message_types={HistoryEntry: pb.CommittedRound},

@@ -191,14 +191,11 @@ def _commit_from_pb(message: pb.Commit) -> m.Commit:
 # --- both ways ----------------------------------------------------------------------------------------------
 
 
-def _body_field_names(envelope_type: Any) -> dict[str, str]:
-    """Map each message type in the `body` oneof of `WorkerMessage` or `ServerMessage` to its field name."""
-    return {field.message_type.name: field.name for field in envelope_type.DESCRIPTOR.oneofs_by_name["body"].fields}
-
-
 _BODY_FIELDS = {
-    envelope_type: _body_field_names(envelope_type) for envelope_type in (pb.WorkerMessage, pb.ServerMessage)
+    envelope: {field.message_type.name: field.name for field in envelope.DESCRIPTOR.oneofs_by_name["body"].fields}
+    for envelope in (pb.WorkerMessage, pb.ServerMessage)
 }
+"""For each envelope, the field name of each message type in its `body` oneof."""
 
 
 def _encode_by_reflection(envelope_type: Any, message: Any) -> bytes:

@@ -13,7 +13,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Goodbye, Leave, StopRun
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.convert.fields import config_to_pb
+from loscar_proto.convert.fields import CONVERTER
 from loscar_proto.convert.messages import decode_worker_message
 
 HUGE = (1 << 64) - 1
@@ -27,7 +27,9 @@ def hello() -> pb.Hello:
 def snapshot_header() -> pb.SnapshotHeader:
     position = pb.Position(term=1, round=1)
     term_start = pb.TermStart(term=1, first_round=1)
-    return pb.SnapshotHeader(position=position, term_history=[term_start], members=1, config=config_to_pb(RunConfig()))
+    return pb.SnapshotHeader(
+        position=position, term_history=[term_start], members=1, config=CONVERTER.to_pb(RunConfig())
+    )
 
 
 def decode_from_worker(**body: Any) -> object:
@@ -91,7 +93,7 @@ def test_report_with_infinite_time_is_rejected(field: str) -> None:
 
 
 def welcome() -> pb.Welcome:
-    return pb.Welcome(term=1, heartbeat_s=2.0, lease_s=15.0, config=config_to_pb(RunConfig()), elapsed_s=-1.0)
+    return pb.Welcome(term=1, heartbeat_s=2.0, lease_s=15.0, config=CONVERTER.to_pb(RunConfig()), elapsed_s=-1.0)
 
 
 def decode_from_server(**body: Any) -> object:
@@ -112,7 +114,7 @@ def test_welcome_with_invalid_interval_is_rejected(field: str, seconds: float) -
 PLAN = pb.Plan(selection=1, wire_dtype="float32")
 INVALID_SERVER_MESSAGES: dict[str, dict[str, Any]] = {
     "huge term": {"welcome": pb.Welcome(term=HUGE, heartbeat_s=1.0, lease_s=2.0)},
-    "term 0": {"welcome": pb.Welcome(heartbeat_s=1.0, lease_s=2.0, config=config_to_pb(RunConfig()))},
+    "term 0": {"welcome": pb.Welcome(heartbeat_s=1.0, lease_s=2.0, config=CONVERTER.to_pb(RunConfig()))},
     "huge slot": {"welcome": pb.Welcome(term=1, slot=1 << 31, heartbeat_s=1.0, lease_s=2.0)},
     "negative time": {"open_round": pb.OpenRound(plan=PLAN, elapsed_s=-2.0)},
     "NaN time": {"open_round": pb.OpenRound(plan=PLAN, elapsed_s=math.nan)},

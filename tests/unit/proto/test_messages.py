@@ -44,7 +44,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.convert.fields import config_from_pb, config_to_pb
+from loscar_proto.convert.fields import CONVERTER, config_from_pb
 from loscar_proto.convert.messages import (
     batch_server_messages,
     decode_server_messages,
@@ -235,7 +235,7 @@ def test_server_messages_round_trip(cls: type, data: st.DataObject) -> None:
 @given(config=configs())
 @settings(max_examples=60, deadline=None)
 def test_run_config_round_trips(config: RunConfig) -> None:
-    assert config_from_pb(config_to_pb(config)) == config
+    assert config_from_pb(CONVERTER.to_pb(config)) == config
 
 
 def test_every_protobuf_body_has_message_class() -> None:
@@ -297,7 +297,7 @@ def test_mutated_messages_raise_only_protocol_errors(cls: type, data: st.DataObj
 def header_with_table(**columns: Any) -> pb.SnapshotHeader:
     """Return an otherwise valid snapshot header whose inclusion table has the given columns."""
     term_history = [pb.TermStart(term=1, first_round=1)]
-    config = config_to_pb(RunConfig(density=0.5))
+    config = CONVERTER.to_pb(RunConfig(density=0.5))
     return pb.SnapshotHeader(term_history=term_history, config=config, inclusion=pb.InclusionTable(**columns))
 
 
