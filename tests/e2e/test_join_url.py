@@ -56,7 +56,7 @@ def get_status(join_url: str) -> Any:
     """Return the server's status, as `loscar status` does."""
 
     async def call() -> Any:
-        client = AdminClient(parse_server(join_url, "server"), ClientSecurity())
+        client = AdminClient(parse_server(join_url), ClientSecurity())
         try:
             return await client.status()
         finally:

@@ -13,7 +13,6 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.update_rule import BucketWeights
-from loscar_proto.system.log_rotation import rotated_log_path
 
 
 def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
@@ -31,7 +30,8 @@ def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
 def read_events(path: Path) -> list[dict[str, Any]]:
     """Return the events of a log and its rotated file, oldest first. Incomplete lines are skipped."""
     events = []
-    older = rotated_log_path(path).read_bytes() if rotated_log_path(path).exists() else b""
+    rotated = Path(f"{path}.1")
+    older = rotated.read_bytes() if rotated.exists() else b""
     for line in (older + path.read_bytes()).decode(errors="replace").splitlines():
         try:
             events.append(json.loads(line))

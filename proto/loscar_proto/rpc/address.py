@@ -45,20 +45,19 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
     return host, int(port_text)
 
 
-def parse_servers(servers: str | None, option: str = "server") -> tuple[str, ...]:
+def parse_servers(servers: str | None) -> tuple[str, ...]:
     """Parse the servers of a run, one per shard and separated by semicolons. A server is HOST:PORT or a join URL.
 
     Args:
         servers: Server list, or `@FILE` to read a join URL from a file. None selects the result of
             `find_default_server`, or else `DEFAULT_SERVER`.
-        option: Name of the option that supplied the list, for error messages.
 
     Raises:
         ConfigError: The list contains a malformed address.
     """
+    option = "LOSCAR_JOIN" if servers is None else "server"
     if servers is None:
         servers = find_default_server() or DEFAULT_SERVER
-        option = "LOSCAR_JOIN"
     if not isinstance(servers, str):
         raise ConfigError(f"{option} must be a string, got {type(servers).__name__}")
     if servers.startswith("@"):
@@ -72,11 +71,11 @@ def find_default_server() -> str | None:
     return os.environ.get("LOSCAR_JOIN") or (f"@{local_url}" if local_url.exists() else None)
 
 
-def parse_server(server: str | None, option: str = "server") -> str:
+def parse_server(server: str | None) -> str:
     """Parse a server list like `parse_servers`, and return its only server. Raises `ConfigError` if it has several."""
-    first, *others = parse_servers(server, option)
+    first, *others = parse_servers(server)
     if others:
-        raise ConfigError(f"{option}: expected a single server")
+        raise ConfigError("server: expected a single server")
     return first
 
 

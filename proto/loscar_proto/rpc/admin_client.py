@@ -13,7 +13,6 @@ from typing import Any
 import grpc
 import numpy as np
 from google.protobuf.message import Message
-from typing_extensions import Self
 
 from loscar_core.errors import ConnectError, MalformedMessageError, ModelUnavailableError, RejectedError
 from loscar_core.protocol.blocks import BlockReceiver
@@ -97,7 +96,7 @@ class _ModelDownload:
         self.received_s = time.monotonic()
 
 
-class AdminClient:
+class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
     """Makes administrative calls to one server, connecting on first use.
 
     Every call raises `ConnectError` if the server is unreachable, and otherwise any error that the server reports.
@@ -198,9 +197,6 @@ class AdminClient:
             raise ConnectError(f"no message from the server for {timeout_s:.0f} s") from None
         finally:
             call.cancel()
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()

@@ -137,10 +137,8 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
     except (ConnectError, JoinUrlError) as error:
         raise explain_unreachable(error, target) from None
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
-    options = [
-        *_client_options(address, has_heartbeats=has_heartbeats),
-        ("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME),
-    ]
+    options = _client_options(address, has_heartbeats=has_heartbeats)
+    options.append(("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME))
     return grpc.aio.secure_channel(address, credentials, options=options), call_metadata(ClientSecurity(target.token))
 
 
@@ -267,8 +265,6 @@ def add_port(server: grpc.aio.Server, address: str, security: ServerSecurity) ->
         ConfigError: A credential file is unreadable or invalid.
     """
     if security.certificate is None or security.key is None:
-        port: int = server.add_insecure_port(address)
-        return port
+        return int(server.add_insecure_port(address))
     credentials = grpc.ssl_server_credentials([read_key_pair(security.key, security.certificate)])
-    secure_port: int = server.add_secure_port(address, credentials)
-    return secure_port
+    return int(server.add_secure_port(address, credentials))

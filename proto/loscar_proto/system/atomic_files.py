@@ -9,7 +9,6 @@ import os
 from collections.abc import Iterator
 from io import FileIO
 from pathlib import Path
-from types import TracebackType
 from typing import BinaryIO, cast
 from uuid import uuid4
 
@@ -106,19 +105,14 @@ def explain_write_error(subject: str | Path, error_type: type[LoscarError] = Res
         raise error_type(f"{subject} cannot be written: {error.strerror or error}") from None
 
 
-class BestEffortWrites:
+class BestEffortWrites(contextlib.AbstractContextManager["BestEffortWrites"]):
     """A reusable context manager that suppresses disk errors from nonessential writes, and logs only the first."""
 
     def __init__(self, description: str) -> None:
         self._description = description
         self._failed = False
 
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
-    ) -> bool:
+    def __exit__(self, error_type: object, error: BaseException | None, _: object) -> bool:
         if not isinstance(error, (OSError, ResourceError)):
             return False
         if not self._failed:

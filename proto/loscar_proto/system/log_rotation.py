@@ -13,13 +13,8 @@ from loscar_proto.system.atomic_files import append_lines, write_atomic
 MAX_FILE_BYTES = 16 << 20
 
 
-def rotated_log_path(path: Path) -> Path:
-    """Return the file that holds a rotated log's older lines."""
-    return path.with_name(f"{path.name}.1")
-
-
 def rotate_if_large(path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
-    """Move a log's lines to `rotated_log_path` if it has grown beyond `max_bytes`.
+    """Move a log's lines to PATH.1 if it has grown beyond `max_bytes`.
 
     The file is copied and truncated, so processes that have opened it for appending need not open it again.
 
@@ -27,7 +22,7 @@ def rotate_if_large(path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
         OSError: The file cannot be read, or its copy cannot be written.
     """
     if path.stat().st_size > max_bytes:
-        shutil.copyfile(path, rotated_log_path(path))
+        shutil.copyfile(path, f"{path}.1")
         os.truncate(path, 0)
 
 

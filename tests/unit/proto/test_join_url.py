@@ -53,7 +53,7 @@ def test_join_urls_and_addresses_can_be_mixed(shards: list[tuple[str, str, str] 
 
 
 def test_formatted_join_url_does_not_contain_token() -> None:
-    join_url = parse_server(JOIN_URL, "server")
+    join_url = parse_server(JOIN_URL)
     assert f"{join_url} {join_url!r} {join_url:>50}".count(TOKEN) == 0
     assert copy.deepcopy(join_url).token == TOKEN  # type: ignore[attr-defined]
 
@@ -64,14 +64,14 @@ def test_truncated_join_url_is_rejected(start: int, missing: int) -> None:
     text = JOIN_URL[start : len(JOIN_URL) - missing]
     assume(text != JOIN_URL)
     with pytest.raises(ConfigError) as raised:
-        parse_servers(text, "server")
+        parse_servers(text)
     assert text[-10:] not in str(raised.value)
 
 
 @given(st.integers(0, len(JOIN_URL) - 1))
 def test_no_prefix_of_join_url_parses_as_server(length: int) -> None:
     with pytest.raises(ConfigError):
-        parse_servers(JOIN_URL[:length], "server")
+        parse_servers(JOIN_URL[:length])
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_no_prefix_of_join_url_parses_as_server(length: int) -> None:
 )
 def test_invalid_join_urls_have_specific_errors(text: str, expected: str) -> None:
     with pytest.raises(ConfigError) as raised:
-        parse_server(text, "server")
+        parse_server(text)
     assert expected in str(raised.value)
 
 
@@ -101,23 +101,23 @@ def test_server_defaults_to_environment_variable(monkeypatch: pytest.MonkeyPatch
     monkeypatch.delenv("LOSCAR_JOIN", raising=False)
     assert parse_servers(None) == (DEFAULT_SERVER,)
     monkeypatch.setenv("LOSCAR_JOIN", JOIN_URL)
-    assert parse_server(None, "server").token == TOKEN  # type: ignore[attr-defined]
-    assert parse_server("a:1", "server") == "a:1"
+    assert parse_server(None).token == TOKEN  # type: ignore[attr-defined]
+    assert parse_server("a:1") == "a:1"
     monkeypatch.setenv("LOSCAR_JOIN", "nowhere")
     with pytest.raises(ConfigError, match="LOSCAR_JOIN 'nowhere': expected HOST:PORT"):
-        parse_servers(None, "server")
+        parse_servers(None)
 
 
 def test_join_url_can_be_read_from_file(tmp_path: Path) -> None:
     file = tmp_path / "join-url"
     with pytest.raises(ConfigError, match="join-url: No such file"):
-        parse_server(f"@{file}", "server")
+        parse_server(f"@{file}")
     for text in (JOIN_URL, format_join_help(JOIN_URL), f'{{"join": "{JOIN_URL}"}}'):
         file.write_text(text, encoding="utf-8")
-        assert parse_server(f"@{file}", "server").token == TOKEN  # type: ignore[attr-defined]
+        assert parse_server(f"@{file}").token == TOKEN  # type: ignore[attr-defined]
     file.write_text("nothing", encoding="utf-8")
     with pytest.raises(ConfigError, match="join-url: the file contains no join URL"):
-        parse_server(f"@{file}", "server")
+        parse_server(f"@{file}")
 
 
 # --- the issuer ---------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from event_log_reader import read_events
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large, rotated_log_path
+from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large
 from loscar_server.event_log import EventLog
 
 LIMIT = 8000
@@ -53,4 +53,4 @@ def test_writer_with_an_open_file_continues_after_a_rotation(tmp_path: Path) -> 
         rotate_if_large(path, LIMIT)
         file.write(b"new\n")
     assert path.read_bytes() == b"new\n"
-    assert rotated_log_path(path).read_bytes() == b"old\n" * LIMIT
+    assert Path(f"{path}.1").read_bytes() == b"old\n" * LIMIT

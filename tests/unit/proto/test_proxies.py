@@ -66,7 +66,7 @@ def serving(handle: Callable[[socket.socket], object]) -> Iterator[str]:
 
 def get_status(target: str, ca: Path | None = None) -> RunStatus:
     async def call() -> RunStatus:
-        client = AdminClient(target if isinstance(target, JoinUrl) else parse_server(target, ""), ClientSecurity(ca=ca))
+        client = AdminClient(target if isinstance(target, JoinUrl) else parse_server(target), ClientSecurity(ca=ca))
         try:
             return await client.status()
         finally:
