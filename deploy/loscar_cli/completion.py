@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from argparse import Action, ArgumentParser, Namespace
-from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -18,9 +17,6 @@ class PrintCompletion(Action):
     `const` is a function that builds the parser with the options of all commands. The parser that invokes this action
     contains the options of at most one command.
     """
-
-    def __init__(self, option_strings: Sequence[str], dest: str = argparse.SUPPRESS, **kwargs: Any) -> None:
-        super().__init__(option_strings, dest, default=argparse.SUPPRESS, choices=SHELLS, **kwargs)
 
     def __call__(
         self, parser: ArgumentParser, namespace: Namespace, values: Any, option_string: str | None = None

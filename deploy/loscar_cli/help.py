@@ -34,9 +34,6 @@ See also `loscar COMMAND --help`, --version and --print-completion SHELL.
 class DefaultsHelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Appends each option's default to its help, and keeps the line breaks of examples."""
 
-    def __init__(self, prog: str) -> None:
-        super().__init__(prog, max_help_position=26)
-
     def _get_help_string(self, action: Action) -> str | None:
         if action.default in (None, False, argparse.SUPPRESS) or not action.option_strings:
             return action.help
@@ -78,7 +75,7 @@ class CommandParser(_Parser):
             usage=f"%(prog)s {command.arguments}",
             description=f"{command.summary[0].upper()}{command.summary[1:]}.",
             epilog="\n  ".join(["example:", *command.examples]),
-            formatter_class=DefaultsHelpFormatter,
+            formatter_class=lambda prog: DefaultsHelpFormatter(prog, max_help_position=26),
             allow_abbrev=False,
             add_help=False,
             **kwargs,

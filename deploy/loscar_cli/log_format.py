@@ -32,9 +32,6 @@ log = logging.getLogger("loscar")
 class TextFormatter(logging.Formatter):
     """Formats a record as one line. Unprintable characters are escaped, because remote peers choose their own names."""
 
-    def __init__(self) -> None:
-        super().__init__("%(asctime)s %(message)s", "%H:%M:%S")
-
     def formatMessage(self, record: logging.LogRecord) -> str:
         return _escape(super().formatMessage(record))
 
@@ -110,7 +107,7 @@ def configure(level: str, style: str) -> None:
         raise ConfigError(f"{FORMAT_ENV_VAR}={style}: it must be one of {', '.join(LOG_FORMATS)}")
     handler = TqdmLogHandler()
     if style == "text" or (style == "auto" and sys.stderr.isatty()):
-        handler.setFormatter(TextFormatter())
+        handler.setFormatter(TextFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
         logging.basicConfig(level=level.upper(), handlers=[handler])
         return
     _json_formatter = JsonFormatter()

@@ -6,12 +6,11 @@ The commands are listed in `loscar_cli.commands`. They import heavy dependencies
 
 from __future__ import annotations
 
-import argparse
 import logging
 import os
 import signal
 import sys
-from argparse import ArgumentParser
+from argparse import SUPPRESS, ArgumentParser
 from collections.abc import Sequence
 from importlib import import_module, metadata
 from itertools import chain
@@ -19,7 +18,7 @@ from pathlib import Path
 
 from loscar_cli import log_format
 from loscar_cli.commands import COMMAND_GROUPS, LAB_COMMANDS, UNIX_COMMANDS
-from loscar_cli.completion import PrintCompletion
+from loscar_cli.completion import SHELLS, PrintCompletion
 from loscar_cli.help import CommandParser, MainParser
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
@@ -35,8 +34,10 @@ def build_parser(command: str | None = None) -> ArgumentParser:
     parser = MainParser(prog="loscar", description="Train one PyTorch model on several machines over slow networks.")
     version = f"loscar {metadata.version('loscar')} (protocol {PROTOCOL_VERSION})"
     parser.add_argument("--version", action="version", version=version)
-    completion = "print a completion script for this shell and exit"
-    parser.add_argument("--print-completion", action=PrintCompletion, const=build_parser, help=completion)
+    text = "print a completion script for this shell and exit"
+    parser.add_argument(
+        "--print-completion", action=PrintCompletion, const=build_parser, choices=SHELLS, default=SUPPRESS, help=text
+    )
     commands = parser.add_subparsers(prog="loscar", metavar="COMMAND", required=True, parser_class=CommandParser)
     for name, spec in chain.from_iterable(group.items() for group in COMMAND_GROUPS.values()):
         subparser = commands.add_parser(name, help=spec.summary, command=spec)
@@ -46,7 +47,7 @@ def build_parser(command: str | None = None) -> ArgumentParser:
             levels = ["debug", "info", "warning", "error"]
             subparser.add_argument("--log-level", default="info", choices=levels, help="lowest level that is logged")
             subparser.add_argument("--config", metavar="FILE", type=Path, help="TOML file with default options")
-            subparser.add_argument("--exit-with-parent", action="store_true", help=argparse.SUPPRESS)
+            subparser.add_argument("--exit-with-parent", action="store_true", help=SUPPRESS)
             module.add_arguments(subparser)
     return parser
 

@@ -91,14 +91,6 @@ def split_per_worker(option: str, text: str, count: int) -> list[str]:
     return values if len(values) == count else values * count
 
 
-def parse_slowdowns(text: str, count: int) -> list[float]:
-    """Parse `--slowdown` into one factor, at least 1, for each of `count` workers."""
-    values = [parse_float("--slowdown", item) for item in split_per_worker("--slowdown", text, count)]
-    if min(values) < 1:
-        raise ConfigError(f"--slowdown must be at least 1, got {text!r}")
-    return values
-
-
 def reject_empty(option: str, text: str | None) -> str | None:
     """Return `text` unchanged, or raise ConfigError if it is blank. None means that the option was not given."""
     if text is not None and not text.strip():
@@ -327,9 +319,10 @@ def add_server_address(parser: ArgumentParser) -> None:
 
 
 def add_training_command(parser: ArgumentParser) -> None:
-    """Declare `-- COMMAND`. `CommandParser` stores all words after `--` in `command`, without interpreting them."""
+    """Declare `--workers` and `-- COMMAND`. `CommandParser` stores all words after `--` unchanged in `command`."""
     text = "training command; the model that its PyTorch optimizer trains joins the run"
     parser.add_argument("command", nargs="*", default=[], metavar="-- COMMAND", help=text)
+    parser.add_argument("--workers", metavar="N", help="start COMMAND this many times (default: once for each GPU)")
 
 
 def check_training_command(command: Sequence[str]) -> None:
@@ -347,10 +340,6 @@ def check_training_command(command: Sequence[str]) -> None:
 def add_extra_buffers_option(parser: ArgumentParser) -> None:
     text = "further untrained tensors of COMMAND's model to average, the same on all machines"
     parser.add_argument("--extra-buffers", metavar="NAME[,…]", type=lambda names: names.split(","), help=text)
-
-
-def add_workers_option(parser: ArgumentParser) -> None:
-    parser.add_argument("--workers", metavar="N", help="start COMMAND this many times (default: once for each GPU)")
 
 
 def read_workers(args: Namespace) -> int | None:

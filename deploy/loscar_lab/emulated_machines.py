@@ -6,7 +6,8 @@ from argparse import Namespace
 from dataclasses import dataclass
 from typing import Any
 
-from loscar_cli.options import parse_int, parse_slowdowns, split_per_worker, to_flag
+from loscar_cli.options import parse_float, parse_int, split_per_worker, to_flag
+from loscar_core.errors import ConfigError
 from loscar_lab.netem.link_spec import LinkSpec, parse_links
 
 
@@ -49,10 +50,13 @@ def read_machines(args: Namespace) -> EmulatedMachines:
         for name in ("local_steps", "overlap_steps")
         if "," in (text := getattr(args, name) or "")
     }
+    slowdown = tuple(parse_float("--slowdown", item) for item in split_per_worker("--slowdown", args.slowdown, count))
+    if min(slowdown) < 1:
+        raise ConfigError(f"--slowdown must be at least 1, got {args.slowdown!r}")
     return EmulatedMachines(
         count,
         parse_links(args.link, count),
-        tuple(parse_slowdowns(args.slowdown, count)),
+        slowdown,
         tuple(split_per_worker("--device", args.device, count)),
         None if sizes is None else tuple(parse_int("--batch-size", text, 1) for text in sizes),
         tuple({name: counts[index] for name, counts in step_counts.items()} for index in range(count)),

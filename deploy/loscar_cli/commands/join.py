@@ -26,7 +26,6 @@ NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
 def add_arguments(parser: ArgumentParser) -> None:
     options.add_server_address(parser)
     options.add_training_command(parser)
-    options.add_workers_option(parser)
     options.add_extra_buffers_option(parser)
     options.add_dataclass_options(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size", "server"))
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
@@ -83,8 +82,7 @@ def run(args: Namespace) -> int:
     worker = WorkerOptions(
         **values, tls_ca=args.tls_ca, insecure=args.insecure, token=options.read_token(args), run_id=run_id
     )
-    if worker.name is not None:
-        log_format.set_context(worker=worker.name)
+    log_format.set_context(worker=values["name"])
     if run_id:
         log_format.set_context(run=args.run_name, run_id=run_id.hex())
 

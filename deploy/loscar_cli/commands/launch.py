@@ -62,10 +62,9 @@ _OWN_OPTIONS = frozenset(
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    options.add_training_command(parser)
     text = "let each machine train on its own data at its own pace, instead of splitting the script's batches"
     parser.add_argument("--no-split-work", action="store_true", help=text)
-    options.add_workers_option(parser)
+    options.add_training_command(parser)
     options.add_dataclass_options(parser, WorkerOptions, "name")
     options.add_extra_buffers_option(parser)
     options.add_dataclass_options(parser, ServerLimits, "min_workers")
