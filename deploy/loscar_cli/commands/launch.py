@@ -9,6 +9,7 @@ import signal
 import socket
 import time
 from argparse import ArgumentParser, Namespace
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -151,12 +152,10 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
 
 def _find_free_port(host: str, preferred: int) -> int:
     """Return `preferred` if it is free and not 0, and otherwise any free port."""
-    try:
-        check_port_free(host, preferred)
-    except PortInUseError:
-        preferred = 0
     if preferred:
-        return preferred
+        with suppress(PortInUseError):
+            check_port_free(host, preferred)
+            return preferred
     with socket.create_server(("", 0)) as probe:
         return int(probe.getsockname()[1])
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -174,5 +173,4 @@ class WeightsAndBiases:
 
 
 def _one_line(error: Exception) -> str:
-    """Return the exception's message as a single line, or its class name if the message is empty."""
-    return re.sub(r"\s+", " ", str(error)).strip() or type(error).__name__
+    return " ".join(str(error).split()) or type(error).__name__

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -78,10 +79,7 @@ def _complete_lines(path: Path) -> list[str]:
 
 
 def _parse_object(text: str, path: Path, subject: str) -> dict[str, Any]:
-    try:
-        value = json.loads(text)
-    except json.JSONDecodeError:
-        value = None
-    if not isinstance(value, dict):
-        raise ConfigError(f"{path} cannot be read: {subject} is not a JSON object")
-    return value
+    with suppress(json.JSONDecodeError):
+        if isinstance(value := json.loads(text), dict):
+            return value
+    raise ConfigError(f"{path} cannot be read: {subject} is not a JSON object")

@@ -189,13 +189,11 @@ class LocalRun:
         return [f"127.0.0.1:{p}" for p in await self._links.start()]
 
     async def _start_workers(self, targets: list[str]) -> None:
-        run_dir = self._run_dir
         for options, target in zip(self._plan.workers, targets, strict=True):
             worker_options = replace(options, servers=target)
-            settings = {**to_settings(worker_options), "task": options.task, "output": str(run_dir.path)}
-            self._workers.append(
-                await self._children.start("loscar_cli join", settings, run_dir.log(str(options.name)))
-            )
+            settings = {**to_settings(worker_options), "task": options.task, "output": str(self._run_dir.path)}
+            log = self._run_dir.log(str(options.name))
+            self._workers.append(await self._children.start("loscar_cli join", settings, log))
 
     async def _start_evaluator(self, address: str) -> None:
         if self._plan.eval_every:
@@ -271,19 +269,13 @@ class LocalRun:
 
     def _check_workers(self, exited: list[ChildProcess], *, started: bool) -> None:
         """Report each failed child once. Raise an error if a worker exits before training starts, or none is left."""
-        for child in exited:
-            if child.name in self._reported_exits:
-                continue
-            self._reported_exits.add(child.name)
-            if not started:
-                # The server would wait forever for this worker to join.
-                raise child_error(_describe_exit(child), child.process.returncode)
-            if child.process.returncode:
+        if exited and not started:
+            # The server would wait forever for this worker to join.
+            raise child_error(_describe_exit(exited[0]), exited[0].process.returncode)
+        for child in (*exited, self._evaluator):
+            if child is not None and child.process.returncode and child.name not in self._reported_exits:
+                self._reported_exits.add(child.name)
                 self._progress.print(_describe_exit(child))
-        evaluator = self._evaluator
-        if evaluator is not None and evaluator.process.returncode and evaluator.name not in self._reported_exits:
-            self._reported_exits.add(evaluator.name)
-            self._progress.print(_describe_exit(evaluator))
         if len(exited) == len(self._workers):
             exit_codes = {child.process.returncode for child in exited}
             # If all workers failed with the same exit code, this command returns that code too.

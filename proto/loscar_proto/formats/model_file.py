@@ -114,10 +114,8 @@ def read_end_marker(path: Path) -> str:
 
 def iter_named_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[str, NDArray[Any]]]:
     """Yield the first name and the values of each tensor that `save_model` would write. Some values are views."""
-    return (
-        (spec.name, _to_file_values(spec, values).reshape(spec.shape))
-        for spec, values in _persistent_tensors(layout, vector, buffers)
-    )
+    for spec, values in _persistent_tensors(layout, vector, buffers):
+        yield spec.name, _to_file_values(spec, values).reshape(spec.shape)
 
 
 def _persistent_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[TensorSpec, Floats]]:

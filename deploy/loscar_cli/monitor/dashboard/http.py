@@ -14,6 +14,7 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from importlib import resources
 
 import msgspec
@@ -73,7 +74,7 @@ class RequestHandlers:
         app = web.Application(middlewares=[self._guard])
         app.router.add_get("/state.json", self._state)
         for name, content_type in STATIC_FILES.items():
-            handler = _static_file_handler(resources.files(__package__).joinpath(name).read_bytes(), content_type)
+            handler = partial(_serve_file, resources.files(__package__).joinpath(name).read_bytes(), content_type)
             app.router.add_get("/" if name == "page.html" else f"/{name}", handler)
         app.on_response_prepare.append(_add_headers)
         return app
@@ -168,11 +169,8 @@ def _abort_connections(connections: Iterable[web.RequestHandler]) -> None:
             connection.transport.abort()
 
 
-def _static_file_handler(body: bytes, content_type: str) -> Handler:
-    async def handler(request: web.Request) -> web.Response:
-        return web.Response(body=body, content_type=content_type, charset="utf-8")
-
-    return handler
+async def _serve_file(body: bytes, content_type: str, request: web.Request) -> web.Response:
+    return web.Response(body=body, content_type=content_type, charset="utf-8")
 
 
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
