@@ -77,7 +77,6 @@ async def _print_once(client: AdminClient, args: Namespace) -> None:
 
 
 async def _watch(client: AdminClient, args: Namespace) -> None:
-    """Display the status until the run finishes."""
     status = await client.status()
     with StatusDisplay(sys.stdout, quiet=args.json, verbose=args.verbose) as display:
         while True:

@@ -306,7 +306,6 @@ class LocalRun:
             await asyncio.sleep(STATUS_POLL_INTERVAL_S)
 
     async def _wait_for_workers(self) -> None:
-        """Wait up to `RUN_FINISH_TIMEOUT_S` for the workers to write their results and exit."""
         waits = [asyncio.create_task(c.process.wait()) for c in self._workers if c.process.returncode is None]
         if waits:
             await asyncio.wait(waits, timeout=RUN_FINISH_TIMEOUT_S)

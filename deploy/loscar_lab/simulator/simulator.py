@@ -324,7 +324,6 @@ class Simulation:
 
 @contextmanager
 def _infrequent_gc() -> Iterator[None]:
-    """Raise the garbage collector's threshold to `GC_THRESHOLD` within the block, unless collection is disabled."""
     previous = gc.get_threshold()
     gc.set_threshold(max(GC_THRESHOLD, previous[0]) if previous[0] else 0, *previous[1:])
     try:

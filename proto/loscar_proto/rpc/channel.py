@@ -239,7 +239,6 @@ async def _fetch_certificate(address: str) -> bytes:
 
 
 def _client_options(address: str, *, has_heartbeats: bool) -> GrpcOptions:
-    """Return the options of a channel to HOST:PORT, which name its HTTP proxy if it has one."""
     options = dict(CLIENT_OPTIONS)
     if has_heartbeats:
         options.update(HEARTBEAT_CLIENT_OVERRIDES)

@@ -222,7 +222,6 @@ def _make_foreign_error(reason: str, hint: str, evidence: str) -> ProxyError:
 
 
 def _explain_connect_failure(details: str) -> str:
-    """Return a readable explanation of a known connection failure, or else `details` unchanged."""
     is_connect_failure = details.startswith(("failed to connect", "errors resolving", "Deadline Exceeded"))
     for marker, reason in _CONNECT_FAILURES.items():
         if is_connect_failure and marker in details:

@@ -343,7 +343,6 @@ class Outbox:
         return self._uses_receipts and (self.window.is_exhausted or (self.window.is_full and not self._urgent))
 
     def _may_send_data(self) -> bool:
-        """Return whether the window and the bandwidth limit admit data."""
         return not (self._uses_receipts and self.window.is_full) and time.monotonic() >= self._paced_until_s
 
     def _may_send(self) -> bool:
@@ -404,7 +403,6 @@ class Outbox:
             self._data_end = self.window.sent_bytes
 
     async def _write(self, write: Callable[[bytes], Awaitable[Any]], payload: bytes) -> int:
-        """Write one gRPC message, and return its size."""
         self._write_started_s = self._clock()
         await write(payload)
         self._write_started_s = None

@@ -69,7 +69,6 @@ def _warn_no_space_once(directory: str) -> None:
 
 
 def _call_libc(name: str, *arguments: Any) -> None:
-    """Call a function of the C library on Linux. Do nothing if the function is unavailable."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError, AttributeError):
             getattr(ctypes.CDLL(None), name)(*arguments)

@@ -85,7 +85,6 @@ def _log_failure(task: asyncio.Task[None]) -> None:
 
 
 def _make_tls_context(security: ServerSecurity) -> ssl.SSLContext | None:
-    """Return a TLS context with the gRPC server's certificate, or None if the server has no TLS."""
     if security.certificate is None or security.key is None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -136,5 +136,4 @@ class StatusHistory:
 
 
 def _points_after(points: Sequence[Point], number: int) -> list[Point]:
-    """Return the points whose sample number is greater than `number`."""
     return list(islice(points, bisect_right(points, number, key=itemgetter(0)), None))
