@@ -23,13 +23,7 @@ from loscar_cli.run_dir.saved_model import evaluate_model
 from loscar_cli.run_dir.summary import format_outcome, summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.stdio import best_effort_stream
-from loscar_core.errors import (
-    ConnectError,
-    InterruptedRunError,
-    LoscarError,
-    ResourceError,
-    WorkerFailedError,
-)
+from loscar_core.errors import ConnectError, InterruptedRunError, LoscarError, ResourceError, WorkerFailedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
 from loscar_lab.netem.link_spec import LinkSpec

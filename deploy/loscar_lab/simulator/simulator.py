@@ -159,14 +159,7 @@ class Simulation:
             uplink = OrderedChannel(predecessor.uplink.model, predecessor.uplink.bytes_sent)
             downlink = OrderedChannel(predecessor.downlink.model, predecessor.downlink.bytes_sent)
         return SimulatedWorker(
-            index,
-            incarnation,
-            plan.step_s[index],
-            uplink,
-            downlink,
-            session,
-            trainer,
-            Processor(self._events),
+            index, incarnation, plan.step_s[index], uplink, downlink, session, trainer, Processor(self._events)
         )
 
     def _make_batches(self, index: int, incarnation: int) -> BatchIterator:

@@ -166,12 +166,7 @@ def _welcome_from_pb(message: pb.Welcome) -> m.Welcome:
 
 def _aggregate_chunk_from_pb(message: pb.AggregateChunk) -> m.AggregateChunk:
     return m.AggregateChunk(
-        message.round,
-        message.bucket,
-        message.values,
-        message.included,
-        message.indices,
-        message.count,
+        message.round, message.bucket, message.values, message.included, message.indices, message.count
     )
 
 

@@ -54,13 +54,7 @@ def encode_safetensors_header(
 
 
 def save_model(
-    path: Path,
-    layout: Layout,
-    vector: Floats,
-    buffers: Floats,
-    end_marker: str = "",
-    *,
-    is_shared: bool = False,
+    path: Path, layout: Layout, vector: Floats, buffers: Floats, end_marker: str = "", *, is_shared: bool = False
 ) -> None:
     """Write a model atomically. Equal models produce identical files.
 

@@ -27,11 +27,7 @@ from loscar_proto.rpc.auth import (
 )
 from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.iroh_address import open_forwarder
-from loscar_proto.rpc.join_url import (
-    CERTIFICATE_HOSTNAME,
-    JoinUrl,
-    compute_fingerprint,
-)
+from loscar_proto.rpc.join_url import CERTIFICATE_HOSTNAME, JoinUrl, compute_fingerprint
 from loscar_proto.system.sockets import describe_os_error
 
 SERVICE_NAME = "loscar.v1.ParameterServer"
