@@ -117,7 +117,7 @@ def term_history_from_pb(term_starts: Sequence[pb.TermStart]) -> TermHistory:
 def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
     return pb.Plan(
         round=plan.round if include_round else 0,
-        kind=cast(Any, plan.kind.value),
+        kind=cast(Any, int(plan.kind)),
         selection=plan.selection.code,
         count=plan.count,
         wire_dtype=plan.wire_dtype.value,

@@ -186,9 +186,10 @@ def _commit_from_pb(message: pb.Commit) -> m.Commit:
 # --- both ways ----------------------------------------------------------------------------------------------
 
 
+_ENVELOPES: tuple[Any, ...] = pb.WorkerMessage, pb.ServerMessage
 _BODY_FIELDS = {
     envelope: {field.message_type.name: field.name for field in envelope.DESCRIPTOR.oneofs_by_name["body"].fields}
-    for envelope in (pb.WorkerMessage, pb.ServerMessage)
+    for envelope in _ENVELOPES
 }
 """For each envelope, the field name of each message type in its `body` oneof."""
 
