@@ -16,7 +16,6 @@ from split_loop import SplitLoop
 from torch import nn
 
 from loscar._sync.model_sync import ModelSync
-from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.global_model_replica import Floats
@@ -118,7 +117,7 @@ class SimWorker:
             clock=clock,
             call_later=lambda seconds, callback: self._timers.append((clock() + seconds, callback)),
             call_soon=self.posted.append,
-            hooks=SessionHooks(observer=self),
+            observer=self,
         )
 
     # --- its model ------------------------------------------------------------------------------------------

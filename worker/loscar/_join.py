@@ -22,7 +22,6 @@ from loscar._sync.connection import ConnectionOptions
 from loscar._sync.ddp_ranks import RankBroadcast, resolve_process_group
 from loscar._sync.log_handler import install_default_handler
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
-from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.server_group import ServerGroup, make_server_group
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
@@ -247,7 +246,7 @@ def join(
         identity |= {"name": worker_name, "incarnation": incarnation}
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
-        return make_server_group(flat_model, identity, connection_options, SessionHooks(on_round, observer))
+        return make_server_group(flat_model, identity, connection_options, on_round, observer)
 
     servers_key = repr(addresses)
     worker_name = _reserve_default_name(servers_key) if name is None else name

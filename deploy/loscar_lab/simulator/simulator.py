@@ -19,7 +19,6 @@ from loscar._runner.process import choose_device
 from loscar._runner.trainer import Trainer
 from loscar._sync.connection import may_retry
 from loscar._sync.model_sync import SyncScheduleOverrides
-from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar.tasks.partition import BatchIterator, split_indices
@@ -144,7 +143,7 @@ class Simulation:
             SyncScheduleOverrides(**plan.schedules[index] if plan.schedules else {}),
             clock=lambda: self._events.now,
             call_later=self._events.call_later,
-            hooks=SessionHooks(on_round=partial(self._record_round, index)),
+            on_round=partial(self._record_round, index),
         )
         session.stats.samples_per_step = trainer.batches.batch_size
         model.train()

@@ -7,10 +7,11 @@ from dataclasses import replace
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
-from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.training_stats import TrainingStats
+from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
+from loscar.round_record import RoundRecord
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.worker.effects import SendMessage, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
@@ -28,7 +29,8 @@ class SimulatedSync(ServerGroup):
         clock: Returns the simulated time in seconds.
         call_later: Schedules a function after a delay in simulated seconds.
         call_soon: Schedules a function on the simulated I/O thread. It must preserve the order of calls.
-        hooks: Callbacks for merged rounds.
+        on_round: Called with a record of every merged round.
+        observer: Notified of every contribution and every update of the model.
 
     Attributes:
         has_joined: Whether training has started for this worker.
@@ -44,7 +46,8 @@ class SimulatedSync(ServerGroup):
         clock: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], None] = lambda _, callback: callback(),
         call_soon: Callable[[Callable[[], None]], None] = lambda callback: callback(),
-        hooks: SessionHooks = SessionHooks(),
+        on_round: Callable[[RoundRecord], None] | None = None,
+        observer: SyncObserver | None = None,
     ) -> None:
         def send_all(messages: Iterable[WorkerMessage]) -> None:
             for message in messages:
@@ -52,11 +55,9 @@ class SimulatedSync(ServerGroup):
 
         self.engine = engine
         stats = TrainingStats(clock)
-        self.communicator = Communicator(
-            engine, flat_model, send_all, call_soon, call_later, stats, observer=hooks.observer
-        )
+        self.communicator = Communicator(engine, flat_model, send_all, call_soon, call_later, stats, observer)
         self.mailbox = self.communicator.mailbox
-        super().__init__(flat_model, [ModelSync(flat_model, self.communicator, stats, hooks)], stats)
+        super().__init__(flat_model, [ModelSync(flat_model, self.communicator, stats, on_round)], stats)
         self.has_joined = False
         self._overrides = overrides
         self._send = send

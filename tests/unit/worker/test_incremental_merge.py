@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S
-from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar_core.compression.dtypes import WireDtype
@@ -48,7 +47,7 @@ class Worker(SimulatedSync):
         self.records: list[RoundRecord] = []
         view = FlatModel(self.model, sizes=TransferSizes(merge_block_size=BLOCK_SIZE))
         engine = WorkerStateMachine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
-        super().__init__(view, engine, lambda _: None, clock=clock, hooks=SessionHooks(self.records.append))
+        super().__init__(view, engine, lambda _: None, clock=clock, on_round=self.records.append)
 
     def current_values(self) -> Floats:
         """Return the current parameters without completing a merge that is in progress."""

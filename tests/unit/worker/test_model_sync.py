@@ -20,7 +20,6 @@ from torch import nn
 from loscar._sync import communicator
 from loscar._sync.communicator import make_status
 from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S, SyncScheduleOverrides
-from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.server_group import make_shard_report
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
@@ -84,8 +83,9 @@ class Worker(SimulatedSync):
         )
         overrides = SyncScheduleOverrides(sync_interval_s=1.0)
         self.records: list[RoundRecord] = []
-        hooks = SessionHooks(self.records.append)
-        super().__init__(view, engine, send, overrides, clock=clock, call_later=call_later, hooks=hooks)
+        super().__init__(
+            view, engine, send, overrides, clock=clock, call_later=call_later, on_round=self.records.append
+        )
 
     def train(self) -> None:
         before = self.flat_model.read_values().astype(np.float64)

@@ -85,7 +85,7 @@ class Communicator:
         call_soon: Schedules a function on the I/O thread. Called by the training thread.
         call_later: Schedules a function on the I/O thread after a delay in seconds. Called on the I/O thread.
         stats: The worker's clock and step count.
-        observer: Receives every contribution before it is sent.
+        observer: Notified of every contribution and every update of the model.
 
     Attributes:
         mailbox: The work that is queued for the training thread.
@@ -119,7 +119,7 @@ class Communicator:
         self._call_later = call_later
         self._stats = stats
         self._non_finite = NonFiniteGracePeriod(engine.layout.num_parameters)
-        self._observer = observer
+        self.observer = observer
         self._selection_by_round: dict[int, PreparedSelection] = {}  # Only of the last round that has opened.
         self._prefetcher: Prefetcher | None = None
         self._awaiting_copies: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
@@ -320,8 +320,8 @@ class Communicator:
             if messages is None:
                 on_rejected()
                 return
-            if messages and self._observer is not None:
-                self._observer.on_contribution(engine, engine.contribution_log.records[messages[0].round])
+            if messages and self.observer is not None:
+                self.observer.on_contribution(engine, engine.contribution_log.records[messages[0].round])
             self._send(messages)
             self.publish_status()
 

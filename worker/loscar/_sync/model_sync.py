@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from numbers import Integral
 
@@ -17,12 +17,13 @@ import numpy as np
 from torch import Tensor
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.round_reporter import RoundReporter, SessionHooks
+from loscar._sync.round_reporter import RoundReporter
 from loscar._sync.thread_mailbox import PendingRound, PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.value_capture import ValueCapturer
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import copy_to_device
+from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
 from loscar_core.methods.merge import rejoin_projection_factor
@@ -108,7 +109,7 @@ class ModelSync:
         flat_model: FlatModel,
         communicator: Communicator,
         stats: TrainingStats,
-        hooks: SessionHooks,
+        on_round: Callable[[RoundRecord], None] | None,
         shard: int = 0,
     ) -> None:
         self.communicator = communicator
@@ -122,8 +123,7 @@ class ModelSync:
         self.run_end: RunEnded | None = None
         self._flat_model = flat_model
         self.stats = stats
-        self._observer = hooks.observer
-        self._reporter = RoundReporter(stats, hooks.on_round, shard)
+        self._reporter = RoundReporter(stats, on_round, shard)
         self.schedule = SyncSchedule(1, 1.0, None, 0.0)  # Replaced in `start_training`.
         self._drain: UnsentProgressTracker | None = None
         self._merge_in_progress: Iterator[None] | None = None
@@ -283,7 +283,7 @@ class ModelSync:
         with self.mailbox.condition:
             prepared = self.mailbox.updates.popleft()
         update = prepared.update
-        observer = self._observer
+        observer = self.communicator.observer
         if observer is not None:
             observer.before_merge(update)
         for _ in self._update_parameters(prepared):

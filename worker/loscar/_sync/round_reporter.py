@@ -3,27 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from loscar._sync.status import EngineStatus
 from loscar._sync.thread_mailbox import PreparedUpdate, StagedValues
 from loscar._sync.training_stats import TrainingStats
-from loscar._sync.update_observer import SyncObserver
 from loscar.round_record import RoundRecord
 from loscar_core.worker.effects import AggregateUpdate
-
-
-@dataclass(frozen=True, slots=True)
-class SessionHooks:
-    """The callbacks of a session.
-
-    Attributes:
-        on_round: Called with a record of every merged round.
-        observer: Notified of every contribution and every update of the model.
-    """
-
-    on_round: Callable[[RoundRecord], None] | None = None
-    observer: SyncObserver | None = None
 
 
 class RoundReporter:

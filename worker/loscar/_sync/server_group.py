@@ -22,11 +22,12 @@ from loscar._sync.communicator import Communicator
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar._sync.event_loop import call_on_io_thread
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
-from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.status import EngineStatus, SessionStatus
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.training_stats import TrainingStats, describe_device
+from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
+from loscar.round_record import RoundRecord
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, RunFinishedError
 from loscar_core.protocol.config import RunConfig
@@ -337,7 +338,8 @@ def make_server_group(
     flat_model: FlatModel,
     identity: Mapping[str, Any],
     servers: Sequence[ConnectionOptions],
-    hooks: SessionHooks,
+    on_round: Callable[[RoundRecord], None] | None,
+    observer: SyncObserver | None,
 ) -> ServerGroup:
     """Create the objects of both threads for each of the `servers`, which are in the order of the shards.
 
@@ -362,14 +364,7 @@ def make_server_group(
             engine, servers[shard.index], lambda: make_shard_report(shard, stats, communicator.publish_status())
         )
         communicator = Communicator(
-            engine,
-            model,
-            connection.send,
-            connection.call_soon,
-            connection.call_later,
-            stats,
-            observer=hooks.observer,
-            condition=condition,
+            engine, model, connection.send, connection.call_soon, connection.call_later, stats, observer, condition
         )
         return connection, communicator
 
@@ -385,7 +380,7 @@ def make_server_group(
             partial(create_io_side, shard, model, parameters, model.read_buffers())
         )
         connections.append(connection)
-        model_syncs.append(ModelSync(model, communicator, stats, hooks, index))
+        model_syncs.append(ModelSync(model, communicator, stats, on_round, index))
     return ServerGroup(flat_model, model_syncs, stats, connections)
 
 
