@@ -10,7 +10,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
 from math import ceil
-from typing import NamedTuple
 
 from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
 from loscar._torch.flat_model import FlatModel
@@ -46,11 +45,6 @@ def canonical_round_plan(plan: RoundPlan, num_parameters: int, rounds_ahead: int
     """
     round_in_sweep = (plan.round + rounds_ahead - 1) % rounds_to_cover_model(num_parameters, plan.count) + 1
     return replace(plan, round=round_in_sweep, kind=RoundKind.TRAIN)
-
-
-class _MissedUpdate(NamedTuple):
-    sequence_number: int
-    plan: RoundPlan | None  # None if the update may affect any coordinate.
 
 
 class RoundRateEstimator:
@@ -125,7 +119,8 @@ class Prefetcher:
         self._open_round: PendingRound | None = None  # None if the round was deferred to the training thread.
         self._awaiting_copy: RoundOpened | None = None  # The open round, while its contribution is due but unsent.
         self._staged: StagedValues | None = None
-        self._missed_updates: list[_MissedUpdate] = []  # The updates that `_staged` lacks.
+        # The number of the latest update that `_staged` lacks, by its coordinates. None stands for any coordinates.
+        self._missed_updates: dict[RoundPlan | None, int] = {}
         self._selections: dict[RoundPlan, PreparedSelection] = {}
         self._rate = RoundRateEstimator()
 
@@ -163,11 +158,9 @@ class Prefetcher:
     def on_update(self, sequence_number: int, update: ModelUpdate) -> None:
         """Record that the staged copies lack the `sequence_number`-th update, which also ends the open round."""
         if isinstance(update, AggregateUpdate) and can_prefetch(update.plan):
-            plan = canonical_round_plan(update.plan, self._num_parameters)
-            self._missed_updates = [missed for missed in self._missed_updates if missed.plan != plan]
-            self._missed_updates.append(_MissedUpdate(sequence_number, plan))
+            self._missed_updates[canonical_round_plan(update.plan, self._num_parameters)] = sequence_number
         elif not isinstance(update, ContributionsResolved):
-            self._missed_updates.append(_MissedUpdate(sequence_number, None))
+            self._missed_updates[None] = sequence_number
         self.cancel_round()
 
     def on_staged_values(self, staged: StagedValues) -> None:
@@ -175,7 +168,7 @@ class Prefetcher:
         previous, self._staged = self._staged, staged
         if previous is not None and staged.steps > previous.steps:
             self._rate.record_steps(staged.steps - previous.steps, staged.elapsed_s - previous.elapsed_s)
-        self._missed_updates = [missed for missed in self._missed_updates if missed.sequence_number > staged.num_merged]
+        self._missed_updates = {plan: last for plan, last in self._missed_updates.items() if last > staged.num_merged}
         announcement = self._awaiting_copy
         self._contribute_if_staged()
         if announcement is not None:
@@ -218,13 +211,12 @@ class Prefetcher:
         if announcement is None or staged is None:
             return
         plan = canonical_round_plan(announcement.plan, self._num_parameters)
-        missed_plans = [missed.plan for missed in self._missed_updates]
-        is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in missed_plans)
+        is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in self._missed_updates)
         copies = staged.values.copy()  # The training thread may remove the entries at any time.
         if is_outdated or plan not in copies:
             return
         # If these coordinates were in a round since the copy was made, the copy holds no new progress.
-        values = None if plan in missed_plans else copies[plan]
+        values = None if plan in self._missed_updates else copies[plan]
         if values is None and not self._rate.rounds_to_prefetch:
             return  # Only a waiting round requests a new copy now, as after an outage.
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
