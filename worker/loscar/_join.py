@@ -101,13 +101,6 @@ def _reserve_default_name(servers: str) -> str:
         return name
 
 
-def _parse_run_name(run_name: str | None) -> bytes:
-    """Return the 16-byte id of the named run, or no bytes for any run. Raises ConfigError if the name is no string."""
-    if run_name is not None and not isinstance(run_name, str):
-        raise ConfigError(f"run_name must be the server's --run-name or a `session.status.run_id`, got {run_name!r}")
-    return run_id_from_name(run_name) if run_name else b""
-
-
 def _check_types(**arguments: tuple[object, Any]) -> None:
     """Raise ConfigError for an argument of a wrong type, which would otherwise fail in the background thread."""
     for name, (value, expected) in arguments.items():
@@ -229,7 +222,9 @@ def join(
     )
     if slot is not None and not 0 <= slot < MAX_SLOTS:
         raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
-    run_id = _parse_run_name(run_name)
+    if not isinstance(run_name, str | None):
+        raise ConfigError(f"run_name must be the server's --run-name or a `session.status.run_id`, got {run_name!r}")
+    run_id = run_id_from_name(run_name) if run_name else b""  # An empty ID accepts any run.
     addresses = parse_servers(servers)
     network = network or NetworkOptions()
     connection_options = _make_connection_options(addresses, network)

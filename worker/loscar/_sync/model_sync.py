@@ -25,7 +25,6 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import copy_to_device
 from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
-from loscar_core.methods import Method
 from loscar_core.methods.merge import rejoin_projection_factor
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_core.protocol.round_plan import RoundKind
@@ -156,11 +155,14 @@ class ModelSync:
         """
         config = self.communicator.status.config
         assert config is not None
-        check_sync_overrides(self.communicator.method, overrides)
+        method = self.communicator.method
+        for name, value in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
+            if value is not None and value != method.fixed.get(name, value):
+                raise ConfigError(f"method {method.name} determines {name}: leave out {name}={value}")
         self.schedule = make_sync_schedule(
             overrides, config.local_steps, config.sync_interval_s, config.overlap_steps, self.stats.clock()
         )
-        self.schedule.is_explicit = self.communicator.method.syncs_explicitly
+        self.schedule.is_explicit = method.syncs_explicitly
         if self.schedule.is_automatic:
             self.communicator.enable_prefetch(overrides.sync_interval_s)
 
@@ -348,10 +350,8 @@ class ModelSync:
     def _finish_round(self, prepared: PreparedUpdate, aggregate: AggregateUpdate, merge_started_s: float) -> None:
         """Update the step counts after a round's average was merged into the model, and call the user's callbacks."""
         has_contribution = aggregate.contributed and self._resolve_contribution(aggregate.plan.round, aggregate)
-        staged = prepared.staged_values
-        if staged is not None:
-            self.schedule.last_overlap_steps = self.stats.steps - staged.steps
-            self._reporter.record_staged_values(staged)
+        if prepared.staged_values is not None:
+            self.schedule.last_overlap_steps = self.stats.steps - prepared.staged_values.steps
         overlap_steps = self.schedule.last_overlap_steps if has_contribution else None
         merge_s = self.stats.clock() - merge_started_s
         self._reporter.report(prepared, self.communicator.status, overlap_steps, merge_s)
@@ -382,13 +382,6 @@ def project_local_progress_after_catch_up(flat_model: FlatModel, catch_up: Prepa
 
     flat_model.update_values(catch_up.selection, rejoin)
     return beta
-
-
-def check_sync_overrides(method: Method, overrides: SyncScheduleOverrides) -> None:
-    """Raise ConfigError if the worker's own `local_steps` or `overlap_steps` differs from what `method` requires."""
-    for name, value in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
-        if value is not None and value != method.fixed.get(name, value):
-            raise ConfigError(f"method {method.name} determines {name}: leave out {name}={value}")
 
 
 def make_sync_schedule(

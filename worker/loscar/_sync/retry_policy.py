@@ -95,11 +95,8 @@ class RetryPolicy:
     @property
     def remaining_s(self) -> float:
         """Seconds until the worker gives up."""
-        return self._started_s + self._timeout_s - self._clock()
-
-    @property
-    def _timeout_s(self) -> float:
-        return self._server_timeout_s if self.num_connections else self._connect_timeout_s
+        timeout_s = self._server_timeout_s if self.num_connections else self._connect_timeout_s
+        return self._started_s + timeout_s - self._clock()
 
     def on_failure(
         self,

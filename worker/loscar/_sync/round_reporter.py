@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from loscar._sync.status import EngineStatus
-from loscar._sync.thread_mailbox import PreparedUpdate, StagedValues
+from loscar._sync.thread_mailbox import PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
 from loscar.round_record import RoundRecord
 from loscar_core.worker.effects import AggregateUpdate
@@ -27,12 +27,6 @@ class RoundReporter:
         self._local_steps = local_steps
         self._captured_s = self._stats.elapsed_s
 
-    def record_staged_values(self, staged: StagedValues) -> None:
-        """Record the time and step count at which the parameters for the round being merged were copied in advance."""
-        self._captured_s = staged.elapsed_s
-        self._local_steps = max(0, staged.steps - self._steps_at_staged_values)
-        self._steps_at_staged_values = staged.steps
-
     def report(self, merged: PreparedUpdate, status: EngineStatus, overlap_steps: int | None, merge_s: float) -> None:
         """Call the user's callback for a round whose average was just merged into the model.
 
@@ -40,6 +34,10 @@ class RoundReporter:
             overlap_steps: Steps between copying the parameters and the merge, or None if the worker copied none.
             merge_s: Seconds for which the merge blocked the training thread.
         """
+        if (staged := merged.staged_values) is not None:  # The parameters were copied in advance.
+            self._captured_s = staged.elapsed_s
+            self._local_steps = max(0, staged.steps - self._steps_at_staged_values)
+            self._steps_at_staged_values = staged.steps
         aggregate = merged.update
         assert isinstance(aggregate, AggregateUpdate)
         plan = aggregate.plan
