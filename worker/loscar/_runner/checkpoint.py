@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 import zipfile
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -18,45 +19,38 @@ from loscar_proto.system.atomic_files import open_atomic
 log = logging.getLogger("loscar.worker")
 
 
+@dataclass
 class WorkerCheckpointer:
     """Periodically writes a worker's checkpoint to `path`, atomically. Does nothing if `path` is None."""
 
-    def __init__(
-        self,
-        path: Path | None,
-        interval_s: float,
-        session: Session,
-        optimizer: torch.optim.Optimizer,
-        batches: BatchIterator,
-    ) -> None:
-        self._path = path
-        self._interval_s = interval_s
-        self._session = session
-        self._optimizer = optimizer
-        self._batches = batches
-        self._saved_at = time.monotonic()
+    path: Path | None
+    interval_s: float
+    session: Session
+    optimizer: torch.optim.Optimizer
+    batches: BatchIterator
+    _saved_at: float = field(default_factory=time.monotonic, init=False)
 
     def save_if_due(self) -> None:
-        if self._path is not None and time.monotonic() - self._saved_at >= self._interval_s:
+        if self.path is not None and time.monotonic() - self._saved_at >= self.interval_s:
             self.save()
 
     def save(self) -> None:
         """Write a checkpoint now, and log an error if that fails. Call this only between two steps."""
-        if self._path is None:
+        if self.path is None:
             return
         state = {
-            "session": self._session.state_dict(),
-            "optimizer": self._optimizer.state_dict(),
-            "has_mixvr_state": self._session.layout.has_mixvr_state,
-            "batches": self._batches.state_dict(),
+            "session": self.session.state_dict(),
+            "optimizer": self.optimizer.state_dict(),
+            "has_mixvr_state": self.session.layout.has_mixvr_state,
+            "batches": self.batches.state_dict(),
         }
         try:
-            save_worker_checkpoint(self._path, state)
+            save_worker_checkpoint(self.path, state)
         except OSError as error:
             reason = error.strerror or error
-            log.error("--checkpoint %s cannot be written: %s; the previous checkpoint is unchanged", self._path, reason)
+            log.error("--checkpoint %s cannot be written: %s; the previous checkpoint is unchanged", self.path, reason)
         else:
-            log.info("saved the worker's state in %s after %d steps", self._path, self._session.steps)
+            log.info("saved the worker's state in %s after %d steps", self.path, self.session.steps)
         self._saved_at = time.monotonic()
 
 

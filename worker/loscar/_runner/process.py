@@ -116,38 +116,6 @@ def _log_line(text: str) -> bytes:
     return f"{handlers[0].format(record) if handlers else text}\n".encode(errors="replace")
 
 
-class StepTimer:
-    """Records step durations, and sleeps to emulate a slower machine.
-
-    Args:
-        min_step_s: Minimum seconds per step before `slowdown` is applied. If 0, `slowdown` multiplies the measured
-            duration instead.
-        slowdown: The factor by which steps are lengthened, at least 1.
-        on_step: Called with the duration of each step in seconds.
-    """
-
-    def __init__(self, min_step_s: float, slowdown: float, on_step: Callable[[float], None] | None = None) -> None:
-        self._min_duration_s = min_step_s * slowdown
-        self._slowdown = slowdown
-        self._on_step = on_step
-        self.durations_s: deque[float] = deque(maxlen=MAX_STEP_DURATIONS)
-
-    def finish_step(self, started: float) -> None:
-        """Sleep until the step has its target duration, and record it. `started` is a `time.perf_counter` value."""
-        duration_s = time.perf_counter() - started
-        target_s = max(self._min_duration_s, duration_s * self._slowdown if self._min_duration_s == 0 else 0.0)
-        if target_s > duration_s:
-            time.sleep(target_s - duration_s)
-        duration_s = time.perf_counter() - started
-        self.durations_s.append(duration_s)
-        if self._on_step is not None:
-            self._on_step(duration_s)
-
-    @property
-    def median_s(self) -> float:
-        return statistics.median(self.durations_s) if self.durations_s else 0.0
-
-
 def run_worker(
     options: WorkerOptions,
     metrics: WorkerMetrics | None = None,
@@ -190,15 +158,19 @@ def run_worker(
     model = task.make_model(options.seed).to(choose_device(options.device))
     # The first optimizer imports PyTorch's compiler, which takes seconds. Do that before joining.
     task.make_optimizer(model)
-    timer = StepTimer(options.step_time_s, options.slowdown, None if metrics is None else metrics.record_step)
     try:
         session = shutdown.join_interruptibly(lambda: _join(options, model, saved, end_marker, metrics))
     except (ConnectError, RunMismatchError) as error:
         if has_seen_end:
-            return _exit_already_finished(options, "this run has finished and this worker already has its final model")
-        if not (isinstance(error, RunFinishedError) and error.participated):
+            reason = "this run has finished and this worker already has its final model"
+        elif isinstance(error, RunFinishedError) and error.participated:
+            reason = str(error)
+        else:
             raise  # The worker expects a different run from the one on this server.
-        return _exit_already_finished(options, str(error))
+        # Container engines may restart a worker after the run, and that must not overwrite the final model.
+        path = options.save_model or options.checkpoint
+        log.info("%s; %s is left unchanged. To train again, use a new --run-name or move that file", reason, path)
+        return 0
     with session:
         batches = _make_batches(options, task, session, saved)
         session.internals.step_counter.counts_in_hook = False  # The pause of --step-time must precede the merge.
@@ -214,27 +186,25 @@ def run_worker(
         checkpointer = WorkerCheckpointer(
             options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches
         )
-        _train(session, model, trainer, timer, shutdown, checkpointer)
+        model.train()
+        median_step_s = _train(options, session, trainer, shutdown, checkpointer, metrics)
         if not session.finished:
             checkpointer.save()
             if options.drain_timeout_s > 0:
                 if not session.drain(options.drain_timeout_s):
                     log.info("left after %g s; the last progress was not sent", options.drain_timeout_s)
                 checkpointer.save()
-    _write_outputs(options, session, timer)
+    _write_outputs(options, session, median_step_s)
     return 0
 
 
-def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -> None:
+def _write_outputs(options: WorkerOptions, session: Session, median_step_s: float) -> None:
     """Write the model file, the final checkpoint and the result file that the options request."""
     end_marker = session.status.end_marker if session.finished else ""
     if (path := options.save_model) is not None:
         with explain_write_error(f"--save-model {path}"):
-            values = session.copy_local_values()
-            num_parameters = values.size - session.layout.buffer_size
-            save_model(
-                path, session.layout, values[:num_parameters], values[num_parameters:], end_marker, is_shared=True
-            )
+            model = session.internals.flat_model
+            save_model(path, session.layout, model.read_parameters(), model.read_buffers(), end_marker, is_shared=True)
         log.info("saved the model in %s", path)
     # Replace the checkpoint only after the model is saved, because it may hold the only other copy.
     if end_marker and options.checkpoint is not None:
@@ -242,17 +212,7 @@ def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -
             save_worker_checkpoint(options.checkpoint, {"end_marker": end_marker})
     if options.result is not None:
         with BestEffortWrites(str(options.result)):
-            write_json(options.result, collect_results(session, timer))
-
-
-def _exit_already_finished(options: WorkerOptions, reason: str) -> int:
-    """Log that the run has already finished, and return exit status 0.
-
-    Container engines may restart a worker after the run, and that must not overwrite the final model.
-    """
-    path = options.save_model or options.checkpoint
-    log.info("%s; %s is left unchanged. To train again, use a new --run-name or move that file", reason, path)
-    return 0
+            write_json(options.result, collect_results(session, median_step_s))
 
 
 def _load_optimizer(options: WorkerOptions, optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
@@ -351,29 +311,37 @@ def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: d
 
 
 def _train(
+    options: WorkerOptions,
     session: Session,
-    model: torch.nn.Module,
     trainer: Trainer,
-    timer: StepTimer,
     shutdown: GracefulShutdown,
     checkpointer: WorkerCheckpointer,
-) -> None:
-    model.train()
+    metrics: WorkerMetrics | None,
+) -> float:
+    """Train until the run finishes or a signal arrives, and return the median seconds of the recent steps."""
+    durations_s: deque[float] = deque(maxlen=MAX_STEP_DURATIONS)
     while not session.finished and not shutdown.requested:
         try:
             if trainer.mixvr is not None and not trainer.mixvr.synchronize(session):
                 break
             started = time.perf_counter()
             loss = trainer.step()
-            timer.finish_step(started)
+            compute_s = time.perf_counter() - started
+            target_s = (options.step_time_s or compute_s) * options.slowdown
+            if target_s > compute_s:  # Emulate a slower machine.
+                time.sleep(target_s - compute_s)
+            durations_s.append(time.perf_counter() - started)
+            if metrics is not None:
+                metrics.record_step(durations_s[-1])
             session.step(loss=loss)
         except ServerLostError:
             checkpointer.save()  # A restarted worker can resume once the server is back.
             raise
         checkpointer.save_if_due()
+    return statistics.median(durations_s or [0.0])
 
 
-def collect_results(session: Session, timer: StepTimer) -> dict[str, Any]:
+def collect_results(session: Session, median_step_s: float) -> dict[str, Any]:
     """Return the worker's final metrics for its file in the run directory."""
     return {
         "name": session.name,
@@ -384,7 +352,7 @@ def collect_results(session: Session, timer: StepTimer) -> dict[str, Any]:
         "idle_seconds": session.status.idle_s,
         "idle_fraction": session.status.idle_fraction,
         "overhead_seconds": session.status.overhead_s,
-        "step_seconds_median": timer.median_s,
+        "step_seconds_median": median_step_s,
         "bytes_up": session.status.bytes_up,
         "bytes_down": session.status.bytes_down,
         "contributions": session.status.contributions,
