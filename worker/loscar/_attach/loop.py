@@ -109,6 +109,7 @@ class Loop:
     """
 
     skip_note = ""
+    closure_remedy = ASK_REMEDY  # For an optimizer that evaluates its closure several times.
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         self.num_passes = 0
@@ -235,7 +236,7 @@ class Loop:
         run(self._weight if self._has_new_passes else 1.0)  # Otherwise it may belong to an evaluation.
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
-        self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step")
+        self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step", self.closure_remedy)
 
     def on_step(self, optimizer: Optimizer) -> bool:
         """Account for a step of `optimizer` after its passes, and return whether it should change the parameters.

@@ -40,12 +40,13 @@ def is_tuning() -> bool:
 
 
 class _TrainerLoop(Loop):
-    """The part that both trainers share. A subclass patches `training_step`, and calls `_begin_pass` and `_compute`."""
+    """The part that both trainers share. A subclass calls `_start`, and `_begin_pass` and `_compute` in each pass."""
 
     skip_note = (
         "This error occurred after a skipped micro-batch, for which LOSCAR has not called `training_step`. Callbacks "
         "and hooks must not rely on what that method leaves behind (docs/guides/split-work.md)."
     )
+    closure_remedy = "use another optimizer"
 
     def __init__(
         self, trainer: Any, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory
@@ -57,19 +58,13 @@ class _TrainerLoop(Loop):
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
         self.is_first_step = False  # The callback joins before the first pass.
-        splitter = self._start_splitting(self._step, self._settings())
-        total_steps = self._total_steps()
+
+    def _start(self, total_steps: int, settings: dict[str, object]) -> None:
+        """Start splitting the trainer's `total_steps` (0 if unknown). `settings` should be equal on all machines."""
+        splitter = self._start_splitting(self._step, settings)
         if total_steps and splitter.expected_steps not in (None, total_steps):
             log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
         splitter.total_steps = total_steps
-
-    def _total_steps(self) -> int:
-        """Return the trainer's number of steps, or 0 if it is unknown."""
-        raise NotImplementedError
-
-    def _settings(self) -> dict[str, object]:
-        """Return the trainer's settings that should be equal on all machines."""
-        raise NotImplementedError
 
     def _begin_pass(self, batch: object, num_samples: int) -> None:
         """Decide whether the trainer's next micro-batch is this worker's, and set `_weight`."""
@@ -125,11 +120,6 @@ class _TrainerLoop(Loop):
         self._own_loss = loss.detach().float().mean()
         self._session.report_loss(self._own_loss)
 
-    def on_closure_repeated(self, optimizer: Optimizer) -> None:
-        self.refuse(
-            f"{type(optimizer).__name__} evaluates its closure more than once per step", "use another optimizer"
-        )
-
 
 class TransformersLoop(_TrainerLoop):
     """The loop of `transformers.Trainer` and its descendants."""
@@ -138,6 +128,9 @@ class TransformersLoop(_TrainerLoop):
         self, trainer: Any, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory
     ) -> None:
         super().__init__(trainer, session, optimizer, patches, history)
+        names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
+        settings: dict[str, object] = {f"the trainer's {name}": getattr(trainer.args, name, None) for name in names}
+        self._start(int(trainer.state.max_steps), settings)
         if (getattr(trainer.args, "steps_per_generation", None) or 1) * getattr(trainer.args, "num_iterations", 1) > 1:
             self.refuse(
                 "its trainer generates the samples of several micro-batches at once",
@@ -162,13 +155,6 @@ class TransformersLoop(_TrainerLoop):
     @property
     def _per_step(self) -> int:
         return int(self._trainer.args.gradient_accumulation_steps)
-
-    def _total_steps(self) -> int:
-        return int(self._trainer.state.max_steps)
-
-    def _settings(self) -> dict[str, object]:
-        names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
-        return {f"the trainer's {name}": getattr(self._trainer.args, name, None) for name in names}
 
     def _training_step(
         self, training_step: Callable[..., Tensor], model: Any, inputs: Any, *args: Any, **kw: Any
@@ -195,7 +181,7 @@ class TransformersLoop(_TrainerLoop):
         return 1 / getattr(trainer, "current_gradient_accumulation_steps", self._per_step)
 
     def after_step(self) -> None:
-        if self.steps_taken + 1 >= self._total_steps():
+        if self.steps_taken + 1 >= int(self._trainer.state.max_steps):
             self.finish()
 
 
@@ -212,6 +198,9 @@ class LightningLoop(_TrainerLoop):
         self, trainer: Any, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory
     ) -> None:
         super().__init__(trainer, session, optimizer, patches, history)
+        estimate = trainer.estimated_stepping_batches
+        total_steps = int(estimate) if 0 < estimate < math.inf else 0
+        self._start(total_steps, {"the trainer's gradient_clip_val": trainer.gradient_clip_val})
         self._computed_epoch = -1
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
         self._loss_logs: list[tuple[str, Any, Any]] = []  # The calls of `log` with the loss, without their value.
@@ -226,13 +215,6 @@ class LightningLoop(_TrainerLoop):
     @property
     def _per_step(self) -> int:
         return int(self._trainer.accumulate_grad_batches)
-
-    def _total_steps(self) -> int:
-        total = self._trainer.estimated_stepping_batches
-        return int(total) if 0 < total < math.inf else 0
-
-    def _settings(self) -> dict[str, object]:
-        return {"the trainer's gradient_clip_val": self._trainer.gradient_clip_val}
 
     def _training_step(self, training_step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         module = self._trainer.lightning_module
