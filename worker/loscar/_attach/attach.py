@@ -254,8 +254,12 @@ class AttachContext(DeferredSession):
         self, optimizer: Optimizer, metadata: Mapping[str, Any] | None = None, make_loop: LoopFactory | None = None
     ) -> Session:
         gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
-        with single_search(torch.nn.Module, Optimizer, LRScheduler, Session, *_tokenizer_classes()):
-            return self._join_with_live_objects(optimizer, {**self._script_metadata(), **(metadata or {})}, make_loop)
+        tokenization = sys.modules.get("transformers.tokenization_utils_base")
+        tokenizer_classes = [] if tokenization is None else [tokenization.PreTrainedTokenizerBase]
+        with single_search(torch.nn.Module, Optimizer, LRScheduler, Session, *tokenizer_classes):
+            detected = dataset_metadata(self._gate and self._gate.history.latest_dataset)
+            detected |= tokenizer_metadata(tokenizer for cls in tokenizer_classes for tokenizer in live_instances(cls))
+            return self._join_with_live_objects(optimizer, {**detected, **(metadata or {})}, make_loop)
 
     def _join_with_live_objects(
         self, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
@@ -301,11 +305,6 @@ class AttachContext(DeferredSession):
             flat_model.shadow_weights.reset_to_model(flat_model.storages)
         return session
 
-    def _script_metadata(self) -> dict[str, Any]:
-        """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
-        tokenizers = [tokenizer for cls in _tokenizer_classes() for tokenizer in live_instances(cls)]
-        return dataset_metadata(self._gate and self._gate.history.latest_dataset) | tokenizer_metadata(tokenizers)
-
 
 def _patch_trainer(patches: Patches, module: ModuleType) -> None:
     method, integration = TRAINERS[module.__name__]
@@ -316,11 +315,6 @@ def _patch_trainer(patches: Patches, module: ModuleType) -> None:
 
     if not patches.is_closed:
         patches.replace(module.Trainer, method, train)
-
-
-def _tokenizer_classes() -> list[type[Any]]:
-    module = sys.modules.get("transformers.tokenization_utils_base")
-    return [] if module is None else [module.PreTrainedTokenizerBase]
 
 
 def _group_with_live_optimizers(optimizer: Optimizer) -> list[Optimizer]:

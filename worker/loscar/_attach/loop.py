@@ -193,9 +193,8 @@ class Loop:
         self._splitter = WorkSplitter(self._session, first_step, description)
         if (created_at := self._splitter.local_state.created_at) is not None:
             self._files = FileGuard((created_at, self._history.started_at), state_root(), lambda: self.is_behind)
-        has_dropout = any(
-            getattr(m, "p", 0) for m in self._session.internals.flat_model.module.modules() if _is_dropout(m)
-        )
+        modules = self._session.internals.flat_model.module.modules()
+        has_dropout = any(getattr(m, "p", 0) for m in modules if type(m).__module__ == nn.Dropout.__module__)
         if has_dropout and first_step == 0 and self.is_first_step:
             # The first step has drawn as many numbers as this machine's device and micro-batch size need.
             seed = (torch.initial_seed() + 1) % (1 << 63)
@@ -307,10 +306,6 @@ class Loop:
             self._files.close()
         if self._splitter is not None and self._session.finished:
             self._splitter.local_state.remove()
-
-
-def _is_dropout(module: nn.Module) -> bool:
-    return type(module).__module__ == nn.Dropout.__module__
 
 
 def scale_losses(tensors: Any, factor: float) -> Any:

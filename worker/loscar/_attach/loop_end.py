@@ -79,10 +79,6 @@ def _nodes_around(code: CodeType, line: int) -> list[ast.AST]:
     return list(_walk_scope(scopes[-1] if scopes else tree))
 
 
-def _loops_around(code: CodeType, line: int) -> list[LoopNode]:
-    return [node for node in _nodes_around(code, line) if isinstance(node, LoopNode) and _contains(node, line)]
-
-
 def _callee_name(call: ast.Call) -> str:
     return ast.unparse(call.func).rpartition(".")[2]
 
@@ -190,7 +186,8 @@ class TrainingLoops:
 
     def _add_training_line(self, code: CodeType, line: int) -> None:
         self._last_lines[code] = max(self._last_lines.get(code, 0), _end_of_call(code, line))
-        for loop in _loops_around(code, line):
+        loops = (node for node in _nodes_around(code, line) if isinstance(node, LoopNode) and _contains(node, line))
+        for loop in loops:
             setup_lines = (number for stack in self._setup_stacks for other, number in stack if other is code)
             if not any(_contains(loop, number) for number in setup_lines):
                 self._loops.setdefault(code, {})[loop] = _TrainingLoop(loop)

@@ -349,12 +349,10 @@ class WorkSplitter:
             if step is not None:
                 with self._mailbox.condition:
                     self._ended_steps.append(step)
-            step = StepFingerprint(batch.step, 0, 0, 0, learning_rate=batch.learning_rate)
-            if batch.samples is not None:
-                step = replace(
-                    step, order=digest_indices(batch.samples.indices), dataset_size=batch.samples.dataset_size
-                )
-            step = replace(step, digest=0 if batch.data is None else self._hasher.digest(batch.data))
+            digest = 0 if batch.data is None else self._hasher.digest(batch.data)
+            step = StepFingerprint(batch.step, digest, 0, 0, learning_rate=batch.learning_rate)
+            if (samples := batch.samples) is not None:
+                step = replace(step, order=digest_indices(samples.indices), dataset_size=samples.dataset_size)
         self._current_step = replace(
             step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
         )
