@@ -105,7 +105,7 @@ def load_average(task: Task, vectors: Sequence[np.ndarray]) -> torch.nn.Module:
     model = task.make_model(0)
     view = FlatModel(model)
     view.load_parameters(mean[: view.layout.num_parameters])
-    view.load_buffers(mean[view.layout.num_parameters :][: view.layout.buffer_size])  # Without optimizer state.
+    view.buffers.load(mean[view.layout.num_parameters :][: view.layout.buffer_size])  # Without optimizer state.
     return model
 
 

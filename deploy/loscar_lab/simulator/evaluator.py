@@ -41,5 +41,5 @@ class Evaluator:
     def evaluate(self, parameters: Floats, buffers: Floats) -> Evaluation:
         """Load flat parameters and buffers into `model`, and return its test metrics."""
         self._flat_model.load_parameters(parameters)
-        self._flat_model.load_buffers(buffers[: self._flat_model.layout.buffer_size])  # Without optimizer state.
+        self._flat_model.buffers.load(buffers[: self._flat_model.layout.buffer_size])  # Without optimizer state.
         return self._task.evaluate(self.model)

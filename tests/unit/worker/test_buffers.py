@@ -51,7 +51,7 @@ def test_buffers_of_every_kind_are_transferred_exactly() -> None:
     assert bits(first) != bits(second)
     source, target = FlatModel(first), FlatModel(second)
     require_same_layout(source.layout, target.layout)
-    target.load_buffers(source.read_buffers())
+    target.buffers.load(source.read_buffers())
     assert bits(first) == bits(second)
     assert target.read_buffers().tobytes() == source.read_buffers().tobytes()
 
@@ -77,7 +77,7 @@ def test_integer_and_boolean_buffers_are_averaged() -> None:
     module.norm.num_batches_tracked.fill_(65_535)
     module.seed.neg_()
     module.started.fill_(True)
-    view.load_buffers((low + view.read_buffers()) / 2)
+    view.buffers.load((low + view.read_buffers()) / 2)
     assert module.norm.num_batches_tracked == 65_536
     assert module.seed.tolist() == [0, 0, 0]
     assert module.started, "a flag that one worker has set stays set"
@@ -87,7 +87,7 @@ def test_buffers_that_the_run_did_not_change_keep_their_local_values() -> None:
     module = Buffers()
     view = FlatModel(module)
     global_buffers = view.read_buffers()
-    view.load_buffers(global_buffers)
+    view.buffers.load(global_buffers)
     module.codes = torch.full((3, 4), 7.0)  # Some modules assign a new tensor.
     changed = global_buffers.copy()
     changed[:4] = 9  # norm.running_mean
@@ -99,7 +99,7 @@ def test_buffers_that_the_run_did_not_change_keep_their_local_values() -> None:
     assert module.norm.running_mean.tolist() == [0] * 4
     module.mask = torch.zeros(5, 5)  # A cache can grow like this.
     assert np.isinf(view.read_buffers()).sum() == 3, "the global values replace the resized buffer"
-    view.load_buffers(changed)
+    view.buffers.load(changed)
     assert module.codes.tolist() == torch.arange(12.0).reshape(3, 4).tolist()
     assert module.mask.shape == (5, 5)
 

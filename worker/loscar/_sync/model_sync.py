@@ -186,7 +186,7 @@ class ModelSync:
         run_end = self.run_end
         if run_end is not None and run_end.vector is not None and run_end.buffers is not None:
             self._flat_model.load_parameters(run_end.vector)
-            self._flat_model.load_buffers(run_end.buffers)
+            self._flat_model.buffers.load(run_end.buffers)
 
     # --- Between two steps ----------------------------------------------------------------------------------
 
@@ -298,7 +298,7 @@ class ModelSync:
             case CorrectionUpdate(indices) if self._drain is not None:
                 self._drain.mark_unsent(indices)
             case ResetUpdate(buffers=buffers) if buffers is not None:
-                self._flat_model.load_buffers(buffers)
+                self._flat_model.buffers.load(buffers)
                 self.copier.discard_buffers()
                 self.stats.restart_progress()
             case ResetUpdate():

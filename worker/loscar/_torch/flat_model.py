@@ -277,19 +277,16 @@ class FlatModel:
     def select(self, indices: Indices | slice | None) -> PreparedSelection:
         """Convert an array or a slice of coordinates, or all of them for None, into indices of the storages."""
         selected = slice(0, self.layout.num_parameters) if indices is None else indices
-        coordinates = range(selected.start, selected.stop) if isinstance(selected, slice) else selected
-        if self._first_coordinate:
-            offset = self._first_coordinate
-            if isinstance(coordinates, range):
-                coordinates = range(offset + coordinates.start, offset + coordinates.stop)
-            else:
-                coordinates = offset + coordinates
-        if len(self._storage_map.span_storage) == self._storage_map.span_kernels.max() == 1:  # Nothing is reordered.
-            if isinstance(coordinates, range):
-                return PreparedSelection(len(coordinates), (Segment(0, slice(coordinates.start, coordinates.stop)),))
+        offset = self._first_coordinate
+        is_in_order = len(self._storage_map.span_storage) == self._storage_map.span_kernels.max() == 1
+        if isinstance(selected, slice):
+            shifted = range(offset + selected.start, offset + selected.stop)
+            if is_in_order:
+                return PreparedSelection(len(shifted), (Segment(0, slice(shifted.start, shifted.stop)),))
+            return self._select_range(shifted)
+        coordinates = selected + offset if offset else selected
+        if is_in_order:
             return PreparedSelection(coordinates.size, (Segment(0, torch.from_numpy(coordinates)),))
-        if isinstance(coordinates, range):
-            return self._select_range(coordinates)
         span_index = np.searchsorted(self._storage_map.span_starts, coordinates, side="right") - 1
         storage_of = self._storage_map.span_storage[span_index]
         local = self._storage_map.locate(coordinates, span_index)
@@ -487,7 +484,7 @@ class FlatModel:
         This also works if the parameters were moved out of the storages.
         """
         before = self.read_buffers()
-        self.load_buffers(buffers)
+        self.buffers.load(buffers)
         changed = not np.array_equal(before, self.read_buffers(), equal_nan=True)
         if vector is None:
             return changed
@@ -515,7 +512,7 @@ class FlatModel:
         restore_buffers = self.buffers.back_up()
         try:
             self.load_parameters(vector)
-            self.load_buffers(buffers)
+            self.buffers.load(buffers)
             self.apply_constraints()
             self.reattach_parameters()  # A projection may have given parameters other memory.
             yield
@@ -534,9 +531,6 @@ class FlatModel:
         copy = HostCopy(self.buffers.size, ArrayPool())
         self.buffers.copy_to(copy.add)
         return copy
-
-    def load_buffers(self, values: Floats) -> None:
-        self.buffers.load(values)
 
     def fingerprint_frozen_tensors(self) -> tuple[TensorSpec, ...]:
         """Describe the frozen tensors, recomputing the numeric summary of any that changed after joining."""

@@ -126,21 +126,15 @@ def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSp
     A spec of an earlier call in `previous` is reused if its tensor's sampled values have not changed.
     """
     tensors = list(_iter_dense([(ref.spec.name, ref.tensor) for ref in frozen]))
+    specs: dict[int, TensorSpec] = {}
     with torch.no_grad():
-        if previous:
-            current_samples = [_samples(tensor) for _, tensor in tensors]
-            return tuple(
-                spec
-                if spec.fingerprint[2:] == tuple(samples.tolist())
-                else _make_spec(name, tensor, _fingerprint(tensor))
-                for spec, (name, tensor), samples in zip(previous, tensors, current_samples, strict=True)
-            )
         # Queue all computations before reading any result, because each read waits for the GPU.
-        fingerprints = [_fingerprint(tensor) for _, tensor in tensors]
-        return tuple(
-            _make_spec(name, tensor, fingerprint)
-            for (name, tensor), fingerprint in zip(tensors, fingerprints, strict=True)
-        )
+        if previous:
+            pairs = enumerate(zip(previous, [_samples(tensor) for _, tensor in tensors], strict=True))
+            specs = {i: spec for i, (spec, samples) in pairs if spec.fingerprint[2:] == tuple(samples.tolist())}
+        fingerprints = {i: _fingerprint(tensor) for i, (_, tensor) in enumerate(tensors) if i not in specs}
+        specs |= {i: _make_spec(*tensors[i], fingerprint) for i, fingerprint in fingerprints.items()}
+    return tuple(specs[i] for i in range(len(tensors)))
 
 
 def _make_spec(name: str, tensor: Tensor, fingerprint: Tensor) -> TensorSpec:
