@@ -199,7 +199,6 @@ def run_worker(
 
 
 def _write_outputs(options: WorkerOptions, session: Session, median_step_s: float) -> None:
-    """Write the model file, the final checkpoint and the result file that the options request."""
     end_marker = session.status.end_marker if session.finished else ""
     if (path := options.save_model) is not None:
         with explain_write_error(f"--save-model {path}"):
@@ -242,7 +241,6 @@ def _join(
     end_marker: bytes,
     metrics: WorkerMetrics | None,
 ) -> Session:
-    """Join the run with the callbacks that the options ask for."""
     log_writes = BestEffortWrites(str(options.rounds_log))
     is_first_round = True
 

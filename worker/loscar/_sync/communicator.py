@@ -544,7 +544,6 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
 
 
 def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
-    """Return a copy of an update that no longer references its large arrays."""
     if isinstance(update, CatchUpUpdate):
         return replace(update, indices=None, replica=EMPTY_ARRAY, new_replica=EMPTY_ARRAY)
     sent = None if update.sent is None else EMPTY_VECTOR

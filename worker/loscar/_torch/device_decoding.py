@@ -69,7 +69,6 @@ def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: tor
 
 @cache
 def _levels_by_byte(codec: PackedCodec, device: torch.device) -> Tensor:
-    """Return `codec.levels_by_byte` in float32 on `device`."""
     return copy_to_device(torch.from_numpy(codec.levels_by_byte.astype(np.float32)), device)
 
 

@@ -43,7 +43,6 @@ class ModelChangeDetector:
         self._record_structure()
 
     def _record_structure(self) -> None:
-        """Record the module's current parameters and submodules as the baseline for later checks."""
         synced_ids = {id(p) for p in self._synced.values()}
         self._unsynced = [p for p in self._module.parameters() if id(p) not in synced_ids]
         self._tables = [

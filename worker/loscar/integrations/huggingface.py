@@ -247,7 +247,6 @@ def install(trainer: Trainer, _: ModuleType) -> None:
 
 
 def _checkpoint_dir(args: TrainingArguments, state: TrainerState) -> Path:
-    """Return the trainer's checkpoint directory for the current step."""
     return Path(args.output_dir or ".") / f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
 
 
