@@ -36,7 +36,7 @@ class _ClosedBucket:
 class TopKAccumulator(RoundAccumulator):
     """Accumulates the workers' updates for a top-k round, in which each worker selects its own coordinates.
 
-    `indexer` is valid only after all values have been averaged, because it depends on the workers' choices.
+    `indexer` is valid only after the commit, because it depends on the workers' choices.
     """
 
     def __init__(self, plan: RoundPlan, *args: Any) -> None:
@@ -81,12 +81,6 @@ class TopKAccumulator(RoundAccumulator):
             update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.updates[slot].decode()
             yield EncodedVector.from_float32(update)
 
-    def aggregate_bucket(self, index: int) -> AggregateChunk:
-        result = super().aggregate_bucket(index)
-        if self.is_complete:
-            self.indexer = np.concatenate([self._closed[bucket.index].indices for bucket in self.parameter_buckets])
-        return result
-
     def _close_parameters(self, state: BucketSum, empty: AggregateChunk) -> AggregateChunk:
         bucket, wire_dtype = state.bucket, self.plan.wire_dtype
         assert state.weights is not None
@@ -108,4 +102,5 @@ class TopKAccumulator(RoundAccumulator):
         if self.residual is not None:
             for result in closed:
                 self.residual[result.indices] = result.residual
+        self.indexer = np.concatenate([result.indices for result in closed])
         return np.concatenate([result.values for result in closed])
