@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import numpy as np
-
 from loscar_core.compression.codecs import round_to_half_precision
 from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within, slice_indexer
 from loscar_core.protocol.model_layout import TensorSpec, tensor_offsets
@@ -55,14 +53,14 @@ class LowPrecisionRounder:
                 block[:] = round_to_half_precision(block, dtype)
         return values
 
-    def subtract_rounded(self, indexer: Indexer, replica: Floats, values: Floats) -> Floats:
+    def subtract_rounded(self, indexer: Indexer, replica: Floats, values: Floats) -> None:
         """Subtract `replica` (the global model), rounded to the model's precision, from `values` in place.
 
-        Both are float32 values at the coordinates `indexer`. Returns `values`.
+        Both are float32 values at the coordinates `indexer`.
         """
         if not self._ranges:
-            return np.subtract(values, replica, out=values)
+            values -= replica
+            return
         for offset in range(0, values.size, ROUNDING_BLOCK_SIZE):
             block = slice(offset, min(offset + ROUNDING_BLOCK_SIZE, values.size))
             values[block] -= self.rounded(slice_indexer(indexer, block), replica[block])
-        return values

@@ -30,7 +30,6 @@ class InitialModelFile:
 
     def __init__(self, path: Path) -> None:
         self.name = str(path)
-        self._path = path
         try:
             # Mapped now, so that it does not matter if the file is replaced before the first worker joins.
             metadata, self._entries, self._data = map_safetensors(path)
@@ -54,7 +53,7 @@ class InitialModelFile:
             if not self._stored_names(tensor):
                 examples = ", ".join(list(self._entries)[:3])
                 raise ModelMismatchError(
-                    f"wrong model: --init-from {self._path} has no {tensor.name}; it has {examples}, …"
+                    f"wrong model: --init-from {self.name} has no {tensor.name}; it has {examples}, …"
                 )
         for spec in (*layout.parameters, *layout.buffers):
             tensor = spec.origin().tensor
@@ -63,12 +62,12 @@ class InitialModelFile:
                 entry = self._entries[name]
                 if tuple(entry["shape"]) != tensor.shape or entry["dtype"] not in _NUMPY_DTYPES:
                     raise ModelMismatchError(
-                        f"wrong model: this worker has {tensor.describe()}, but in --init-from {self._path} it is "
+                        f"wrong model: this worker has {tensor.describe()}, but in --init-from {self.name} it is "
                         f"{entry['dtype']}{entry['shape']}"
                     )
                 if name != names[0] and not np.array_equal(self._tensor_values(name), self._tensor_values(names[0])):
                     raise ModelMismatchError(
-                        f"wrong model: this worker ties {names[0]} to {name}, but they differ in {self._path}"
+                        f"wrong model: this worker ties {names[0]} to {name}, but they differ in {self.name}"
                     )
 
     def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:

@@ -114,11 +114,10 @@ def drop_residual(patch: pytest.MonkeyPatch) -> None:
     """Make the server drop its residual, which holds quantization error and straggler updates, at each commit."""
     commit = SyncAggregator.commit
 
-    def forget(self: SyncAggregator, *args: Any) -> Any:
-        result = commit(self, *args)
+    def forget(self: SyncAggregator, *args: Any) -> None:
+        commit(self, *args)
         if self.residual is not None:
             self.residual[:] = 0
-        return result
 
     patch.setattr(SyncAggregator, "commit", forget)
 

@@ -32,7 +32,6 @@ class Departure:
     reason: LeaveReason
     detail: str
     left_at_s: float
-    incarnation: bytes
 
 
 class DepartureLog:
@@ -59,7 +58,7 @@ class DepartureLog:
         self.stats[member.worker_id] = member.stats
         while len(self.stats) > capacity:
             del self.stats[next(iter(self.stats))]
-        departure = Departure(member.name, member.slot, reason, detail, now, member.incarnation)
+        departure = Departure(member.name, member.slot, reason, detail, now)
         self.recent.append(departure)
         self.counts[reason] = self.counts.get(reason, 0) + 1
         return departure

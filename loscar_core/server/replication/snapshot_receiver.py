@@ -39,8 +39,7 @@ class IncomingWorkerSnapshot:
         self._hello = hello
         self._chunk_size = sizes.snapshot_chunk_size
         self._min_chunk_size = min(sizes.min_snapshot_chunk_size, sizes.snapshot_chunk_size)
-        self._num_parameters = hello.layout.num_parameters
-        self._size = self._num_parameters + hello.layout.buffer_size
+        self._size = hello.layout.num_parameters + hello.layout.buffer_size
         self._receiver: BlockReceiver | None = None
         self._checksum = 0
         self._requested_s = 0.0
@@ -86,7 +85,7 @@ class IncomingWorkerSnapshot:
             raise MalformedMessageError(f"unexpected {chunk.kind.name} chunk; the server requested {self.kind.name}")
         if self._receiver is None:
             try:
-                self._receiver = BlockReceiver(np.empty(self._size, np.float32), self._num_parameters)
+                self._receiver = BlockReceiver(np.empty(self._size, np.float32), self._hello.layout.num_parameters)
             except MemoryError:
                 raise RejectedError(f"a model of {self._size} coordinates does not fit into this server") from None
         values = chunk.decoded_values

@@ -375,8 +375,8 @@ class SyncAggregator(Aggregator):
         is_sending = member.straggler_aggregator is not None or member.stats.last_transfer_s > self.opened_s
         return not is_sending or work.records[member.name].update_steps == 0
 
-    def commit(self, term: int, now: float) -> RoundAccumulator:
-        """Commit and return the open round, which must be fully averaged. Suspend the workers that missed it."""
+    def commit(self, term: int, now: float) -> None:
+        """Commit the open round, which must be fully averaged. Suspend the workers that missed it."""
         accumulator = self.open_round
         assert accumulator is not None
         assert self.barrier is not None
@@ -395,7 +395,6 @@ class SyncAggregator(Aggregator):
         if not accumulator.reopened:
             self.tuner.on_commit(plan, now - self.opened_s, now)
         self._recent_round_bytes.append(_round_bytes(plan))
-        return accumulator
 
     def aggregator_for(self, member: Member) -> Aggregator:
         """Return the aggregator of the member's rounds, which is this one unless the member is a straggler."""
