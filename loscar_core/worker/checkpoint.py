@@ -86,7 +86,9 @@ def import_worker(engine: WorkerStateMachine, saved: SavedWorker) -> None:
     engine.replica = WorkerReplica.from_replica(state.replica)
     engine.contribution_log = saved.contribution_log
     engine.membership.resume(saved.name, saved.worker_id, saved.slot)
-    engine.run.resume(state.run_id, state.config)
+    engine.run.run_id = state.run_id
+    engine.run.config = state.config
+    engine.run.initialized = True
     engine.progress.term = state.term
     engine.progress.elapsed_s = state.elapsed_s
     engine.bytes_down = saved.bytes_down

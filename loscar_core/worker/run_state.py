@@ -45,12 +45,6 @@ class JoinedRun:
             raise MalformedMessageError("the first message of a server must be a welcome")
         return self.config
 
-    def resume(self, run_id: bytes, config: RunConfig) -> None:
-        """Continue the run from which a checkpoint was saved."""
-        self.run_id = run_id
-        self.config = config
-        self.initialized = True
-
     def detect_restart(self, welcome: Welcome, *, has_rounds: bool) -> None:
         """Set `was_restarted` if the welcome makes the worker's state obsolete, and drop any older stop request.
 
@@ -121,11 +115,6 @@ class RunProgress:
     def forget_terms(self) -> None:
         """Reset the terms, because the worker moves to a run with a history of its own."""
         self.term = self.highest_seen_term = 0
-
-    def reset_after_restart(self) -> None:
-        """Reset the terms and the step count, because the history that they belong to was abandoned."""
-        self.forget_terms()
-        self.global_steps = 0
 
     def check_term(self, welcome: Welcome) -> None:
         """Raise RoundMismatchError if the server is stale, because this worker has seen a later term."""

@@ -297,8 +297,9 @@ class WorkerStateMachine:
                 )
             self.progress.forget_terms()
         self.run.detect_restart(welcome, has_rounds=self.replica.position.round > 0)
-        if self.run.was_restarted:
-            self.progress.reset_after_restart()
+        if self.run.was_restarted:  # The terms and the step count belong to an abandoned history.
+            self.progress.forget_terms()
+            self.progress.global_steps = 0
             self.builder.run_steps.reset()
         self.progress.check_term(welcome)
         if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.

@@ -116,12 +116,6 @@ class BucketSum:
         norms = [self.norms.get(slot) for slot in slots]
         aggregate(self.weights, updates, self.bucket.size, norms, out)
 
-    def close(self, result: AggregateChunk) -> None:
-        """Store the encoded aggregate, and free the contributions."""
-        self.result = result
-        self.updates.clear()
-        self.norms.clear()
-
 
 class RoundAccumulator:
     """Accumulates the contributions to one round in which all workers select the same coordinates.
@@ -291,10 +285,11 @@ class RoundAccumulator:
         state.weights = self._weight_fn(state.bucket, state.update_rms_by_worker_slot())
         included = encode_bitmap(state.included, max(self.slots, default=0) + 1)
         close = self._close_buffers if state.bucket.is_buffer else self._close_parameters
-        result = close(state, AggregateChunk(self.plan.round, index, b"", included))
-        state.close(result)
+        state.result = close(state, AggregateChunk(self.plan.round, index, b"", included))
+        state.updates.clear()
+        state.norms.clear()
         self._num_open -= 1
-        return result
+        return state.result
 
     def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
         """Apply the round atomically to the server's replica and to its residual.

@@ -150,16 +150,6 @@ class ReplicationProgress:
     snapshot_acked: bool = False
     load_deadline_s: float = -math.inf
 
-    def on_round_queued(self, round_: int, num_bytes: int) -> None:
-        """Record that the aggregate and the commit of a round were added to the worker's send queue."""
-        self.sent_round = round_
-        self.backlog_rounds += 1
-        self.backlog_bytes += num_bytes
-
-    def on_outbox_empty(self) -> None:
-        self.backlog_rounds = self.backlog_bytes = 0
-        self.resync_sent = False
-
 
 @dataclass(slots=True)
 class MemberStats:
@@ -366,11 +356,6 @@ class Member:
         """Record that the last chunk of the global model's values was queued for the worker."""
         self._set_replication(ReplicationState.STREAMING)
         self.replication.transfer = None
-
-    def acknowledge_snapshot(self, round_: int) -> None:
-        """Record that the worker has loaded the model values that it lacked, and is now at `round_`."""
-        self.stats.merged_round = round_
-        self.replication.snapshot_acked = True
 
     def become_ready(self) -> None:
         self._set_replication(ReplicationState.READY)

@@ -212,7 +212,8 @@ class Training(PhaseHandler):
         is_downloading = member.replication.transfer is not None
         if is_downloading or not self.aggregator.aggregator_for(member).replica.has_reached_position(position):
             return False
-        member.acknowledge_snapshot(position.round)
+        member.stats.merged_round = position.round
+        member.replication.snapshot_acked = True
         if member.straggler_aggregator is not None or not member.is_streaming:
             return False
         member.become_ready()

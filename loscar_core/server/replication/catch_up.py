@@ -202,7 +202,8 @@ class CatchUpSender:
     def on_outbox_empty(self, member: Member, now: float) -> list[ServerEffect]:
         """Refill a worker's empty send queue with the next stale blocks, or with what it missed while it was paused."""
         progress = member.replication
-        progress.on_outbox_empty()
+        progress.backlog_rounds = progress.backlog_bytes = 0
+        progress.resync_sent = False
         if not member.is_streaming:
             return self.catch_up(member, now, progress.sent_round, is_usable=progress.sent_round > 0)
         if (transfer := progress.transfer) is None:
@@ -292,7 +293,9 @@ class CatchUpSender:
         size = accumulator.aggregate_bytes
         for member in self._members.by_peer.values():
             if member.is_streaming and member.straggler_aggregator is None:
-                member.replication.on_round_queued(plan.round, size)
+                member.replication.sent_round = plan.round
+                member.replication.backlog_rounds += 1
+                member.replication.backlog_bytes += size
                 if member.replication.backlog_rounds <= self._limits.max_backlog_rounds:
                     continue
                 if member.replication.transfer is None and member.replication.backlog_bytes < max_backlog_bytes:

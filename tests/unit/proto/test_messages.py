@@ -374,7 +374,8 @@ class MeteredRun:
                 replica.position, replica.members = Position(LATE, LATE), workers
                 replica.term_history = TermHistory(((LATE, 1),))
                 replica.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): InclusionEntry(LATE, 1)})
-                engine.run.resume(engine.run.run_id, config)
+                engine.run.config = config
+                engine.run.initialized = True
                 engine.progress.on_round_opened(LATE, elapsed_s=1e7, sync_interval_s=0.0)
             self.engines.append(engine)
         for slot, engine in enumerate(self.engines):
