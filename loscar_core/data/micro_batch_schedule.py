@@ -180,7 +180,7 @@ class MicroBatchScheduler:
         self._heartbeat_s = heartbeat_s
         self._adopted = replace(ledger, done=())  # The counts of previous servers.
         self._first_report_s = math.inf
-        self._last_report: MicroBatchReport | None = None
+        self._last_report = MicroBatchReport(per_step=1)
         self.loop_end = 0
         self._frontier = 0  # This server has made or adopted no assignment from this tick on.
         self._reserved: list[TickRange] = []
@@ -203,7 +203,7 @@ class MicroBatchScheduler:
     @property
     def total_steps(self) -> int:
         """The number of steps that the script is known to take, or 0."""
-        return 0 if self._last_report is None else self._last_report.total_steps
+        return self._last_report.total_steps
 
     @property
     def trained_steps(self) -> float:
@@ -217,7 +217,7 @@ class MicroBatchScheduler:
         untrained_ticks = (
             total_length(subtract_ranges([(0, self.loop_end or ledger.end)], ledger.done)) + ledger.lost_ticks
         )
-        per_step = 1 if self._last_report is None else self._last_report.per_step
+        per_step = self._last_report.per_step
         never_trained = max(round(untrained_ticks * per_step / TICKS_PER_STEP), min(untrained_ticks, 1))
         return MicroBatchCounts(
             max(0, ledger.num_trained - ledger.num_dropped), ledger.num_repeated, never_trained + ledger.num_dropped
@@ -233,7 +233,7 @@ class MicroBatchScheduler:
         ledger, stop = self.ledger, steps * TICKS_PER_STEP
         unreported = [(ledger.end, stop)] if len(self.workers) == 1 and ledger.end < stop else []
         done = subtract_ranges(merge_ranges([*ledger.done, *unreported]), [(stop, MAX_TICK)])
-        per_step = 1 if self._last_report is None else self._last_report.per_step
+        per_step = self._last_report.per_step
         num_undone = round((total_length(ledger.done) - total_length(done)) * per_step / TICKS_PER_STEP)
         num_trained = max(0, ledger.num_trained - num_undone)
         return replace(ledger, done=tuple(done), position=min(ledger.position, stop), num_trained=num_trained)

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import require_finite
+from loscar_core.data.ranges import merge_ranges
 from loscar_core.errors import MalformedMessageError
 
 
@@ -31,15 +32,12 @@ Blocks = tuple[Block, ...]
 
 def merge_blocks(blocks: Iterable[Block], total: int) -> Blocks:
     """Return the union of `blocks`. Raises MalformedMessageError unless they lie within a model of `total` values."""
-    merged: list[Block] = []
-    for block in sorted(blocks):
+    ordered = sorted(blocks)
+    for block in ordered:
         if not 0 <= block.start <= block.stop <= total:
             raise MalformedMessageError(f"the block [{block.start}, {block.stop}) is not in a model of {total} values")
-        if merged and block.start <= merged[-1].stop:
-            merged[-1] = Block(merged[-1].start, max(merged[-1].stop, block.stop))
-        elif block.start < block.stop:
-            merged.append(block)
-    return tuple(merged)
+    ranges = merge_ranges((block.start, block.stop) for block in ordered)
+    return tuple(Block(start, stop) for start, stop in ranges if start < stop)
 
 
 def count_values(blocks: Blocks) -> int:

@@ -187,12 +187,10 @@ class ContributionLog:
         if term is not None:
             record.outcomes[term] = mask
         previous_mask = record.subtracted_mask
-        if not record.decided:
-            record.decided = True
-            self._count(mask, +1)
-        elif bool(previous_mask) != bool(mask):
+        if record.decided:
             self._count(previous_mask, -1)
-            self._count(mask, +1)
+        self._count(mask, +1)
+        record.decided = True
         record.subtracted_mask = mask
         return Correction(record, subtract=mask & ~previous_mask, add_back=previous_mask & ~mask)
 

@@ -86,7 +86,7 @@ class WorkerReplica(GlobalModelReplica):
     def read_own_parameters(self) -> None:
         """Copy the worker's own parameters into `vector`, unless it already holds values."""
         if self.unread is not None:
-            self.restore_initial_vector(self.unread.read())
+            self.replace_vector(self.unread.read())
 
     @property
     def reported_digest(self) -> int:
@@ -163,17 +163,11 @@ class WorkerReplica(GlobalModelReplica):
         self.inclusion.record_async(commit.async_applied if is_async else {})
         return before, after
 
-    def begin_receiving_snapshot(self, vector: Floats) -> None:
-        """Replace the parameters by `vector`, which receives the download, so that no second copy is needed."""
+    def replace_vector(self, vector: Floats, status: ReplicaStatus = ReplicaStatus.IN_SYNC) -> None:
+        """Adopt `vector` without copying it. It holds the worker's own parameters, or receives the first download."""
         self.vector = vector
         self.unread = None
-        self.status = ReplicaStatus.RECEIVING
-
-    def restore_initial_vector(self, vector: Floats) -> None:
-        """Use `vector`, the worker's own parameters, as the global model. This undoes `begin_receiving_snapshot`."""
-        self.vector = vector
-        self.unread = None
-        self.status = ReplicaStatus.IN_SYNC
+        self.status = status
 
     def apply_snapshot(self, snapshot: IncomingSnapshot) -> tuple[Floats, Floats]:
         """Replace this replica, or the part that changed, by the values downloaded from the server.

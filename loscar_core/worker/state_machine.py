@@ -532,8 +532,8 @@ class WorkerStateMachine:
         snapshot = self._interrupted_snapshot or self._allocate_snapshot(catch_up)
         snapshot.begin(catch_up)
         self.snapshot, self._interrupted_snapshot = snapshot, None
-        if snapshot.previous is None:
-            self.replica.begin_receiving_snapshot(snapshot.parameters)
+        if snapshot.previous is None:  # The replica receives the download, so that no second copy is needed.
+            self.replica.replace_vector(snapshot.parameters, ReplicaStatus.RECEIVING)
         else:
             self.replica.read_own_parameters()
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
@@ -632,7 +632,7 @@ class WorkerStateMachine:
 
     def initial_model_chunks(self, request: SnapshotRequest, vector: Floats) -> Iterator[SnapshotChunk]:
         """Adopt `vector`, the model's flat float32 parameters, as the global model and return its upload messages."""
-        self.replica.restore_initial_vector(vector)
+        self.replica.replace_vector(vector)
         return self._upload_chunks(request)
 
     def _upload_chunks(self, request: SnapshotRequest) -> Iterator[SnapshotChunk]:

@@ -242,8 +242,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         try:
             await asyncio.wait({write_task}, timeout=self.limits.stall_timeout_s)
         finally:
-            if not write_task.done():
-                write_task.cancel()
+            write_task.cancel()
         if write_task.cancelled() or not write_task.done():
             await self.reject(context, slow_reader_error(self.limits.stall_timeout_s))
         write_task.result()

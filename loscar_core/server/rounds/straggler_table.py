@@ -47,10 +47,8 @@ class StragglerTable:
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Resume a reconnected straggler's asynchronous rounds and return True, or discard them if that fails."""
         aggregator = self._aggregators.get(member.worker_id)
-        if aggregator is None:
-            return False
-        if not aggregator.try_resume(member, hello):
-            del self._aggregators[member.worker_id]
+        if aggregator is None or not aggregator.try_resume(member, hello):
+            self._aggregators.pop(member.worker_id, None)
             return False
         member.become_straggler(aggregator)
         self._sync.disconnected.remove(member)

@@ -494,7 +494,7 @@ class Connection:
         size = replica.vector.size + replica.buffers.size
         is_partial = isinstance(message, CatchUp) and not message.replaces(size)
         if replica.unread is not None and (is_partial or isinstance(message, SnapshotRequest)):
-            replica.restore_initial_vector(await asyncio.to_thread(replica.unread.read))
+            replica.replace_vector(await asyncio.to_thread(replica.unread.read))
 
     def _apply_effects(self, effects: Sequence[WorkerEffect]) -> bool:
         """Carry out the actions that the protocol state machine requests, and pass them on to the training thread.
