@@ -170,7 +170,9 @@ class GlobalModelReplica:
 
     def digest_at_position(self, position: Position) -> int | None:
         """Return the checksum that this model had at `position`, or None if it is not recorded."""
-        return self.digest if position == self.position else self.history.digest_at(position)
+        if position == self.position:
+            return self.digest
+        return next((entry.digest for entry in reversed(self.history.entries) if entry.position == position), None)
 
     def has_reached_position(self, position: Position) -> bool:
         """Return whether this model is at `position` or has passed it, ignoring checksums."""

@@ -253,7 +253,3 @@ class RoundHistory:
         """Return the plans of rounds `round_ + 1` to `until`, or None if the history no longer has all of them."""
         plans = tuple(entry.plan for entry in self.entries if round_ < entry.position.round <= until)
         return plans if len(plans) == max(0, until - round_) else None
-
-    def digest_at(self, position: Position) -> int | None:
-        """Return the digest at `position`, or None if the history does not contain it."""
-        return next((entry.digest for entry in reversed(self.entries) if entry.position == position), None)

@@ -94,13 +94,6 @@ def derive_key(seed: int, purpose: int, number: int) -> PermutationKey:
     )
 
 
-def domain_bits(n: int) -> int:
-    """Return the smallest b >= 2 with 2^b >= n. Raise ConfigError unless 1 <= n <= 2^40."""
-    if not 1 <= n <= MAX_DOMAIN:
-        raise ConfigError(f"a permutation's size must be in [1, 2^40], not {n}")
-    return max(2, (n - 1).bit_length())
-
-
 def permute(positions: NDArray[np.int64] | NDArray[np.uint64], n: int, key: PermutationKey) -> NDArray[np.int64]:
     """Map `positions` through the keyed permutation of [0, n), and return the results as a new int64 array.
 
@@ -109,7 +102,9 @@ def permute(positions: NDArray[np.int64] | NDArray[np.uint64], n: int, key: Perm
     Raises:
         ConfigError: If n is not in [1, 2^40], or `positions` is not a 1-D integer array with values in [0, n).
     """
-    bits = domain_bits(n)
+    if not 1 <= n <= MAX_DOMAIN:
+        raise ConfigError(f"a permutation's size must be in [1, 2^40], not {n}")
+    bits = max(2, (n - 1).bit_length())
     if positions.ndim != 1 or positions.dtype.kind not in "iu":
         raise ConfigError(f"positions must be a 1-D integer array, not {positions.ndim}-D {positions.dtype.name}")
     if positions.size and (int(positions.min()) < 0 or int(positions.max()) >= n):
