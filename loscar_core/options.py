@@ -73,11 +73,8 @@ def iter_options(cls: Any) -> Iterator[tuple[str, Field[Any], Option]]:
     for dataclass_field in fields(cls):
         declared = dataclass_field.metadata.get(_KEY)
         if declared is not None:
-            yield (
-                declared.name or dataclass_field.name.removesuffix("_s").removesuffix("_bytes"),
-                dataclass_field,
-                declared,
-            )
+            name = declared.name or dataclass_field.name.removesuffix("_s").removesuffix("_bytes")
+            yield name, dataclass_field, declared
 
 
 def check_bounds(config: Any) -> None:

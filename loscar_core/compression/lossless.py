@@ -49,13 +49,8 @@ def unpack(packed: Payload, deflated_size: int, max_values: int) -> bytes:
     except zlib.error as error:
         raise MalformedMessageError(f"packed values: {error}") from None
     count, raw_size = len(highest), len(packed) - deflated_size
-    if (
-        not inflate.eof
-        or inflate.unused_data
-        or not 0 < count <= max_values
-        or raw_size % count
-        or raw_size >= _PLANES * count
-    ):
+    has_whole_planes = 0 < count <= max_values and raw_size % count == 0 and raw_size < _PLANES * count
+    if not inflate.eof or inflate.unused_data or not has_whole_planes:
         raise MalformedMessageError(f"{len(packed)} bytes of packed values, of which {deflated_size} make {count}")
     planes = np.zeros((count, _PLANES), np.uint8)
     planes[:, -1] = np.frombuffer(highest, np.uint8)

@@ -33,11 +33,9 @@ DIGEST_BLOCK_SIZE = 1 << 10
 
 def slice_indexer(indexer: Indexer, positions: slice) -> Indexer:
     """Return the coordinates at the given positions of a selection, like `indexer[positions]` for an array."""
-    return (
-        slice(indexer.start + positions.start, indexer.start + positions.stop)
-        if isinstance(indexer, slice)
-        else indexer[positions]
-    )
+    if isinstance(indexer, slice):
+        return slice(indexer.start + positions.start, indexer.start + positions.stop)
+    return indexer[positions]
 
 
 def selection_offsets_within(indexer: Indexer, start: int, stop: int) -> slice:

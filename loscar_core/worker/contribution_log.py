@@ -138,10 +138,8 @@ class ContributionLog:
 
     def last_in_flight_round_after(self, round_: int) -> int | None:
         """Return the last round after `round_` for which a sent update still awaits its result, or None."""
-        return max(
-            (record.plan.round for record in self.all_records() if not record.decided and record.plan.round > round_),
-            default=None,
-        )
+        in_flight = (record.plan.round for record in self.all_records() if not record.decided)
+        return max((number for number in in_flight if number > round_), default=None)
 
     def on_round_opened(self, plan: RoundPlan) -> bool:
         """Set aside an earlier update with this round number if it has its result or was made for another `plan`.

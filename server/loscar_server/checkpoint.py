@@ -167,11 +167,8 @@ class CheckpointStore:
 
     def list_paths(self) -> list[Path]:
         """Return the paths of the checkpoints, newest first."""
-        return sorted(
-            (path for path in self.directory.iterdir() if _FILE_NAME_PATTERN.fullmatch(path.name)),
-            key=_term_and_round,
-            reverse=True,
-        )
+        paths = (path for path in self.directory.iterdir() if _FILE_NAME_PATTERN.fullmatch(path.name))
+        return sorted(paths, key=_term_and_round, reverse=True)
 
     def load_newest(self) -> SavedState | None:
         """Return the newest intact checkpoint, or None if there is none. Damaged files are logged and skipped.

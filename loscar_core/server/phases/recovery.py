@@ -180,10 +180,8 @@ class Recovery(PhaseHandler):
         if (own := saved or self._abandoned) is not None and self._is_behind(latest, own):
             return self._resume_from(own)  # A majority for an earlier state does not confirm this one.
         self._is_confirmed = has_majority and num_current > 1
-        if saved is not None and (saved.config.generation, saved.replica.position) == (
-            latest.generation,
-            latest.position,
-        ):
+        latest_version = latest.generation, latest.position
+        if saved is not None and (saved.config.generation, saved.replica.position) == latest_version:
             return self._resume_from(saved)
         majority = "" if has_majority else ", which is not a majority"
         self.server.log(f"recovering round {latest.position.round}, confirmed by {num_current} workers{majority}")
@@ -193,11 +191,8 @@ class Recovery(PhaseHandler):
     def _is_behind(self, hello: Hello, own: SavedState) -> bool:
         """Return whether a worker's replica precedes this server's checkpoint, or the state that it has given up."""
         position = own.replica.position
-        if (
-            own is self._abandoned
-            and hello.generation == own.config.generation
-            and hello.position.round > position.round
-        ):
+        has_more_rounds = hello.generation == own.config.generation and hello.position.round > position.round
+        if own is self._abandoned and has_more_rounds:
             return False  # The server gave up its later term for a replica with more rounds.
         is_earlier = (hello.generation, hello.position) < (own.config.generation, position)
         return is_earlier and not hello.is_from_another_start(own.config)

@@ -235,10 +235,8 @@ class Training(PhaseHandler):
             return server.config.start_id == server.own_start_id
         ours = server.config.generation, self.aggregator.replica.position.round
         # A replica from before the recovered term is an abandoned branch, however many rounds it has.
-        is_ahead = (hello.generation, hello.position.round) > ours and (
-            hello.generation,
-            hello.position,
-        ) > self._recovered
+        is_live_branch = (hello.generation, hello.position) > self._recovered
+        is_ahead = is_live_branch and (hello.generation, hello.position.round) > ours
         return (is_ahead or hello.position.term > server.terms.current) and not self.is_straggler_replica(hello)
 
     def advance(self) -> None:
@@ -300,12 +298,10 @@ class Training(PhaseHandler):
     def _log_density_mismatch(self, num_parameters: int) -> None:
         """Log the density of the rounds if it differs from the requested density by more than 2%."""
         config, count = self.server.config, self.aggregator.tuner.count
-        requested_count, selection = config.requested_num_coordinates(num_parameters), config.selection
-        if (
-            requested_count is not None
-            and selection is not SelectionKind.ALL
-            and abs(count - requested_count) > requested_count / 50
-        ):
+        requested_count = config.requested_num_coordinates(num_parameters)
+        if requested_count is None or config.selection is SelectionKind.ALL:
+            return
+        if abs(count - requested_count) > requested_count / 50:
             kind = resolve_selection(config, num_parameters, self.limits.sizes).value
             density, requested = count / num_parameters, requested_count / num_parameters
             self.server.log(f"using density {density:.3g}: selection {kind} does not support {requested:.3g}")

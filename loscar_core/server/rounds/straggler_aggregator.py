@@ -88,14 +88,9 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
 
     Members that missed the last round are candidates too, since a very slow link may deliver nothing in time.
     """
-    members = sorted(
-        (
-            member
-            for member in [*aggregator.members.active(), *aggregator.late_members]
-            if member.stats.num_latency_samples
-        ),
-        key=lambda member: member.stats.recent_latency_s,
-    )
+    candidates = [*aggregator.members.active(), *aggregator.late_members]
+    members = [member for member in candidates if member.stats.num_latency_samples]
+    members.sort(key=lambda member: member.stats.recent_latency_s)
     if len(members) <= aggregator.limits.min_sync_workers:
         return None
     slowest = members[-1]

@@ -191,10 +191,8 @@ class SyncAggregator(Aggregator):
         if plan.kind is RoundKind.FINAL:
             accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
-            self.weighting.on_round_opened(
-                plan,
-                [*(member.name for member in self.members.workers()), *self.disconnected.names_by_worker().values()],
-            )
+            connected = [member.name for member in self.members.workers()]
+            self.weighting.on_round_opened(plan, [*connected, *self.disconnected.names_by_worker().values()])
         self.set_open_round(accumulator, now)
         first_opened_s = self.barrier.timing.first_opened_s if reopened and self.barrier is not None else now
         reference_bytes = min(self._recent_round_bytes, default=self.tuner.round_bytes)
@@ -402,12 +400,9 @@ class SyncAggregator(Aggregator):
 
     def workers_counted_in_mean(self, contributors: Collection[Member] = ()) -> list[str]:
         """Return the names of `contributors`, active members, contributing stragglers and recently absent workers."""
-        stragglers = [
-            member
-            for member in self.members.workers()
-            if member.straggler_aggregator is not None and member.is_contributing
-        ]
-        present = dict.fromkeys([*self.members.active(), *stragglers, *contributors])
+        stragglers = (member for member in self.members.workers() if member.straggler_aggregator is not None)
+        contributing = [member for member in stragglers if member.is_contributing]
+        present = dict.fromkeys([*self.members.active(), *contributing, *contributors])
         return [member.name for member in present] + self.disconnected.names_counted_in_mean(self.replica, present)
 
     def values_with_error_feedback(self, indexer: Indexer) -> Floats:
