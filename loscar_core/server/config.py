@@ -15,7 +15,6 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 
 
 def _parse_divergence_factor(text: str) -> float:
-    """Parse a number, or `off` for infinity. Raises ConfigError for other text."""
     try:
         return math.inf if text == "off" else float(text)
     except ValueError:

@@ -597,7 +597,6 @@ class WorkerStateMachine:
         return [*effects, *self._send_ready(), *self._enter_round()]
 
     def _initialize_model(self, *, weights_differ: bool) -> list[WorkerEffect]:
-        """Return the actions that load the global model into the local model when the worker first joins the run."""
         self.run.initialized = True
         effects: list[WorkerEffect] = [
             InitializeModel(self.replica.vector if weights_differ else None, self.replica.buffers)

@@ -145,7 +145,6 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                         log.debug("closed a connection from %s that made no authenticated call", host)
 
     def _mark_authenticated(self, context: Context) -> None:
-        """Record that the call's connection has presented a valid token."""
         if self._token is not None:
             self._authenticated.add(peer_address(context))
 

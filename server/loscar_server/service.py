@@ -299,7 +299,6 @@ class ParameterService:
                 self._reject(peer, slow_reader_error(self.admission.limits.stall_timeout_s))
 
     def _drop_revoked(self) -> None:
-        """Close the streams whose join URL has been revoked since they were opened."""
         for peer, stream in list(self.streams.by_peer.items()):
             if stream.caller.join_url_name in self.admission.revoked_names and not stream.outbox.closing:
                 self._reject(peer, revoked_error(stream.caller.join_url_name))

@@ -338,7 +338,6 @@ class RoundAccumulator:
         return state.progress_by_slot(self._stepped_slots)
 
     def _mark_rare_rows(self, state: BucketSum) -> None:
-        """Add the rare rows of a bucket to its weights."""
         assert state.weights is not None
         if self._rows is None or state.weights.speeds is None:
             return

@@ -392,7 +392,6 @@ class AutoTuner:
         return WireDtype.INT2 if dtype is WireDtype.INT1 and is_rare else dtype
 
     def _describe(self, round_s: float, fixed_s: float, step_s: float | None) -> str:
-        """Return a log line with the current settings and the measurements that led to them."""
         density = f"1/{self.sweep_length}" if self._tunes_density else f"{self.count / self._num_parameters:.3g}"
         pause = f", pause {_format_seconds(self.pause_s)}" if self.pause_s else ""
         round_text, fixed_text = _format_seconds(round_s), _format_seconds(fixed_s)
@@ -409,7 +408,6 @@ def _format_seconds(seconds: float) -> str:
 
 
 def _is_within(ratio: float, factor: float) -> bool:
-    """Return whether `ratio` differs from 1 by less than `factor`, in either direction."""
     return 1 / factor < ratio < factor
 
 

@@ -132,7 +132,6 @@ def _spread_over_rows(norms: Floats, bounds: Indices) -> NDArray[np.float64]:
 
 
 def _row_products(first: Floats, second: Floats, starts: Indices) -> NDArray[np.float64]:
-    """Return the dot product of two vectors within each row."""
     with np.errstate(over="ignore", invalid="ignore"):
         sums: NDArray[np.float64] = np.add.reduceat(first * second, starts).astype(float)
     return sums

@@ -130,7 +130,6 @@ class Recovery(PhaseHandler):
         return None
 
     def _request_initial_model(self) -> None:
-        """Request the initial model from a worker once enough workers have joined."""
         if not (self.members.by_peer and self.server.has_enough_workers()):
             return
         workers = self.members.workers()
@@ -202,7 +201,6 @@ class Recovery(PhaseHandler):
         return not (self._is_abandoned(hello) or hello.has_diverged), hello.generation, hello.position
 
     def _choose_donor(self, holders: list[Member]) -> Member:
-        """Return a worker with the best replica."""
         # A replica that was damaged in a worker's memory has a checksum of its own.
         num_copies = Counter(member.hello.vector_checksum for member in holders)
 

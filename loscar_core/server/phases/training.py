@@ -353,7 +353,6 @@ class Training(PhaseHandler):
             )
 
     def _promote(self, straggler: StragglerAggregator) -> None:
-        """Return a straggler to the synchronous rounds, and send it the global model."""
         self.stragglers.promote_to_sync_rounds(straggler.member, self.now)
         self.server.emit(*self._catch_up.catch_up(straggler.member, self.now))
 
@@ -606,7 +605,6 @@ class Training(PhaseHandler):
         self._announce()
 
     def _end(self, reason: str) -> None:
-        """Enter the finished phase and end the stragglers' rounds."""
         if self.server.phase is ServerPhase.RUNNING:
             self._report_outcome()
         self.server.enter_phase(ServerPhase.FINISHED)
